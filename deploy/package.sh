@@ -6,7 +6,7 @@
 #   --dev        Uses the development profile, for tests
 #   PART         deb-amd64, deb-arm64, or a client: linux-x86_64, linux-arm64, windows-x86_64, macos-arm64
 #   PART=BINARY  Packages this binary instead of building. For a Debian package, holdfast-chaos must be beside it
-# A build needs rustup, and for a Debian package Node.js 18 or newer with npm. The script installs its other tools.
+# A build needs rustup, and for a Debian package Node.js 26 or newer with npm. The script installs its other tools.
 set -euo pipefail
 shopt -s inherit_errexit
 usage() { sed -n '2,9s/^# //p' "$0" >&2; exit 64; }
@@ -49,8 +49,8 @@ for part in "${parts[@]}"; do
     [[ $part != macos-arm64 ]] || fail "$no_sdk"
     [[ $part == deb-* ]] || continue
     node=$(node --version 2>/dev/null) || node=none
-    if ! [[ $node =~ ^v([0-9]+) ]] || ((BASH_REMATCH[1] < 18)) || ! command -v npm >/dev/null; then
-        fail "the console needs Node.js 18 or newer with npm (found Node.js: $node). Ubuntu 22.04's package is too old; see nodejs.org"
+    if ! [[ $node =~ ^v([0-9]+) ]] || ((BASH_REMATCH[1] < 26)) || ! command -v npm >/dev/null; then
+        fail "the console needs Node.js 26 or newer with npm (found Node.js: $node); see nodejs.org"
     fi
 done
 

@@ -17,7 +17,7 @@ source chaos/e2e/lib/install.sh
 need_apt shellcheck
 need_conda actionlint actionlint =1.7.12
 # mypy reads the types of the Python client's dependencies.
-need_venv lint ruff==0.17.8 mypy==2.5.0 httpx==0.29.0 httpx2==2.18.2 blake3==1.0.12 wcmatch==13.0.2 wsproto==1.3.2 tomli==2.5.0 playwright==1.66.1 gguf==0.19.0 aiosmtpd==1.4.6
+need_venv lint ruff==0.17.8 mypy==2.5.0 httpx==0.29.0 httpx2==2.18.5 blake3==1.0.12 wcmatch==13.0.3 wsproto==1.3.2 tomli==2.5.0 playwright==1.66.1 gguf==0.19.0 aiosmtpd==1.4.6
 
 # on_files COMMAND PATHSPEC...: runs a command, given as one string, on the matching files that git does not ignore.
 on_files() { git ls-files -z --cached --others --exclude-standard -- "${@:2}" | xargs -0 sh -c "$1"' "$@"' sh; }

@@ -12,5 +12,8 @@ jobs:
     timeout-minutes: 30
     steps:
       - uses: actions/checkout@v6
+      - uses: actions/setup-node@v6
+        with:
+          node-version: 26
       - run: rustup toolchain install
       - run: deploy/audit.sh

@@ -8,7 +8,7 @@ permissions:
 concurrency: nightly
 jobs:
   nightly:
-    # Debian 12, as root, with rustup, Node.js and micromamba. Hosted runners have another system, and stop after six hours.
+    # Debian 12, as root, with rustup, Node.js 26 and micromamba. Hosted runners have another system, and stop after six hours.
     runs-on: [self-hosted, linux, x64]
     timeout-minutes: 1380
     steps:

@@ -48,6 +48,9 @@ jobs:
         with:
           name: macos
           path: target/macos
+      - uses: actions/setup-node@v6
+        with:
+          node-version: 26
       - run: rustup toolchain install
       - run: deploy/package.sh --dist macos-arm64=target/macos/holdfast-client
       - uses: actions/upload-artifact@v6

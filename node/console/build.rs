@@ -26,7 +26,7 @@ fn main() -> io::Result<()> {
             let is_required = env::var(REQUIRE).is_ok_and(|value| !matches!(value.as_str(), "" | "0" | "false"));
             let level = if is_required { "error" } else { "warning" };
             let advice =
-                format!("The web console is not built. It needs Node.js 18 and npm; then build with {REQUIRE}=1.");
+                format!("The web console is not built. It needs Node.js 26 and npm; then build with {REQUIRE}=1.");
             for line in format!("{error}\n{advice}").lines().filter(|line| !line.is_empty()) {
                 println!("cargo::{level}={line}");
             }

@@ -4,11 +4,10 @@
 import { readFileSync, rmSync, writeFileSync } from "node:fs";
 import { createRequire } from "node:module";
 import { basename, join, resolve } from "node:path";
-import { fileURLToPath } from "node:url";
 
 /** @type {typeof import("esbuild")} */
 const esbuild = createRequire(resolve("package.json"))("esbuild");
-const web = fileURLToPath(new URL("web", import.meta.url));
+const web = join(import.meta.dirname, "web");
 const out = resolve(process.argv[2] ?? "dist");
 
 rmSync(join(out, "assets"), { recursive: true, force: true });

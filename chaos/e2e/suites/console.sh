@@ -9,7 +9,7 @@ need_console_packages
 export JUPYTER=$CACHE/jupyter-system
 if [[ ! -f $JUPYTER/installed ]]; then
     /usr/bin/python3 -m venv --without-pip "$JUPYTER"
-    pip --python "$JUPYTER/bin/python" install --quiet --no-compile --disable-pip-version-check jupyterlab==4.7.0
+    pip --python "$JUPYTER/bin/python" install --quiet --no-compile --disable-pip-version-check jupyterlab==4.7.1
     # Compiles only what it uses; the sandbox cannot.
     PYTHONDONTWRITEBYTECODE='' "$JUPYTER/bin/python" -c 'import jupyterlab.labapp, ipykernel.kernelapp'
     touch "$JUPYTER/installed"

@@ -3,7 +3,7 @@
 
 need_apt git iproute2 nftables runc slirp4netns skopeo umoci busybox-static
 need_programs docker-registry
-need_venv python pytest==9.2.0 flit_core==4.2.0 httpx==0.29.0 blake3==1.0.12 wcmatch==13.0.2 wsproto==1.3.2
+need_venv python pytest==9.2.0 flit_core==4.2.0 httpx==0.29.0 blake3==1.0.12 wcmatch==13.0.3 wsproto==1.3.2
 tools_ready
 built=$(mktemp -d)
 trap 'rm -r "$built"' EXIT

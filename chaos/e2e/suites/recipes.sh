@@ -3,7 +3,7 @@
 
 need_apt lammps openmpi-bin iproute2 nftables runc slirp4netns
 need_conda weed seaweedfs
-need_venv recipes pytest==9.2.0 torch==2.16.0 'transformers[serving]==5.27.1' accelerate==1.16.0 peft==0.22.0 openai==3.76.1 boto3
+need_venv recipes pytest==9.2.0 torch==2.16.0 'transformers[serving]==5.27.1' accelerate==1.16.0 peft==0.22.0 openai==3.79.0 boto3
 export HF_HOME=$CACHE/huggingface
 hf download --quiet HuggingFaceTB/SmolLM2-135M-Instruct {config,generation_config,tokenizer,tokenizer_config}.json model.safetensors
 tools_ready

@@ -5,7 +5,7 @@
 need_apt iproute2 jq python3 git unzip qemu-user-static libc6-arm64-cross
 # shellcheck source=chaos/e2e/lib/wine.sh
 source chaos/e2e/lib/wine.sh
-need_venv release pytest==9.2.0 auditwheel==6.8.2 pipx==1.22.0 uv==0.14.0
+need_venv release pytest==9.2.0 auditwheel==6.8.2 pipx==1.22.0 uv==0.14.1
 # For the tests' own package index. pipx installs its pip from there.
 export DEPENDENCIES=$CACHE/release-dependencies
 rm -rf "$DEPENDENCIES"

@@ -152,15 +152,11 @@ impl Trace {
 /// Returns a portable, non-cryptographic hash of `bytes`.
 pub fn digest(bytes: &[u8]) -> u64 {
     let mut hash = bytes.len() as u64;
-    let mut chunks = bytes.chunks_exact(8);
-    for chunk in &mut chunks {
-        let mut word = [0; 8];
-        word.copy_from_slice(chunk);
-        hash = mix(hash.rotate_left(5) ^ u64::from_le_bytes(word));
+    let (words, rest) = bytes.as_chunks();
+    for word in words {
+        hash = mix(hash.rotate_left(5) ^ u64::from_le_bytes(*word));
     }
-    chunks
-        .remainder()
-        .iter()
+    rest.iter()
         .fold(hash, |hash, byte| mix(hash.rotate_left(5) ^ u64::from(*byte)))
 }
 

@@ -208,7 +208,7 @@ impl<'a> Search<'a> {
         }
         let sees_actor = caller.sees_all() || tenant.is_some_and(|tenant| caller.sees_common(tenant));
         let entry = |record: &Arc<EventRecord>| LogEntry {
-            event: present(state, &without_secrets(record, Some(&caller).filter(|_| !is_audit))),
+            event: present(state, &without_secrets(record, (!is_audit).then_some(&caller))),
             actor: (actor.clone()).filter(|_| sees_actor && (record.request.is_some() || session.is_some())),
             sign_in: session.is_some() && matches!(record.event, Event::AccessTokenCreated(_)),
         };

@@ -10,8 +10,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::{Extension, Router};
-use axum_server::accept::Accept;
-use axum_server::tls_rustls::{RustlsAcceptor, RustlsConfig};
 use holdfast_net::linger::Lingering;
 use hyper::server::conn::http1;
 use hyper_util::rt::{TokioIo, TokioTimer};
@@ -19,6 +17,7 @@ use hyper_util::service::TowerToHyperService;
 use rustls::ServerConfig;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
+use tokio_rustls::TlsAcceptor;
 use tower_layer::Layer;
 
 use crate::Api;
@@ -61,9 +60,8 @@ pub async fn serve_with(
 ) -> io::Result<()> {
     listener.set_nonblocking(true)?;
     let (listener, limits) = (tokio::net::TcpListener::from_std(listener)?, *api.limits());
-    let acceptor =
-        RustlsAcceptor::new(RustlsConfig::from_config(Arc::new(tls))).handshake_timeout(limits.header_timeout);
-    // axum-server's own loop allows WebSocket only together with version detection, which has no timeout.
+    let acceptor = TlsAcceptor::from(Arc::new(tls));
+    // ALPN selects the HTTP version, because detecting it from the first bytes has no timeout.
     let mut http = http1::Builder::new();
     http.timer(TokioTimer::new())
         .header_read_timeout(limits.header_timeout)
@@ -90,11 +88,11 @@ pub async fn serve_with(
         let _ = stream.set_nodelay(true);
         // This also ends a connection whose client reads nothing, whatever it was upgraded to.
         let _ = socket2::SockRef::from(&stream).set_tcp_user_timeout(Some(STREAM_IDLE_MAX));
-        let handshake = acceptor.accept(Lingering::Open(stream), router.clone());
-        let (http, mut stopped) = (http.clone(), stopped.clone());
+        let handshake = tokio::time::timeout(limits.header_timeout, acceptor.accept(Lingering::Open(stream)));
+        let (http, router, mut stopped) = (http.clone(), router.clone(), stopped.clone());
         let closed = permit.closed();
         let serving = async move {
-            let Ok((stream, router)) = handshake.await else { return };
+            let Ok(Ok(stream)) = handshake.await else { return };
             if stream.get_ref().1.alpn_protocol() == Some(b"h2") {
                 return http2::serve(stream, router, permit, limits, stopped).await;
             }

@@ -100,7 +100,7 @@ impl Coordinator {
     pub(crate) async fn run(mut self) {
         let member = self.member.clone();
         let context = &member.context;
-        for number in 0.. {
+        for number in 0..=u64::MAX {
             context.runtime.timeout(self.pause_ms(), member.wake.notified()).await;
             let reachable = context
                 .caught_up()

@@ -273,7 +273,7 @@ async fn connect(client: &Client, query: String, https_only: bool) -> Result<Tra
             Err(SubscribeError::Refused(refused)) => match refused.code.as_str() {
                 code::BUSY | code::NOT_FRESH | code::NOT_HERE => {}
                 _ => {
-                    let problem = Box::new(refused.into());
+                    let problem = Box::new((*refused).into());
                     return Err(ClientError::Refused { problem });
                 }
             },

@@ -16,7 +16,7 @@ use holdfast_base::env::{Entropy, OsEntropy};
 const BUNDLE: Option<Bundle> = include!(concat!(env!("OUT_DIR"), "/bundle.rs"));
 
 const NOT_BUILT: &str = "This Holdfast binary was built without the web console.\n\n\
-    Install Node.js 18 or later and npm, run the same cargo command with HOLDFAST_REQUIRE_CONSOLE=1, and restart the node.\n\
+    Install Node.js 26 or later and npm, run the same cargo command with HOLDFAST_REQUIRE_CONSOLE=1, and restart the node.\n\
     The CLI and the API (/openapi.json) work without the console.\n";
 
 #[derive(Clone, Copy)]

@@ -167,7 +167,7 @@ mod tests {
             self.0.send(envelope).unwrap();
             let left = self
                 .1
-                .fetch_update(Ordering::SeqCst, Ordering::SeqCst, |left| left.checked_sub(1));
+                .try_update(Ordering::SeqCst, Ordering::SeqCst, |left| left.checked_sub(1));
             let outcome = match left {
                 Ok(_) => Outcome::Unknown {
                     reason: "no leader".to_owned(),

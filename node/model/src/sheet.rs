@@ -52,9 +52,7 @@ pub(crate) fn rows(text: &str, is_expected_row: impl Fn(&[String]) -> bool) -> R
             .filter(|(_, cells)| is_expected_row(cells));
         expected.map(|(_, cells)| cells.len()).sum::<usize>()
     };
-    let delimiter = declared
-        .or([b'|', b'\t', b';', b','].into_iter().max_by_key(score))
-        .unwrap_or(b',');
+    let delimiter = declared.or(b"|\t;,".iter().copied().max_by_key(score)).unwrap_or(b',');
     checked_rows(text, delimiter)
         .filter(|row| declared.is_none() || !matches!(row, Ok((1, _))))
         .collect()

@@ -14,7 +14,7 @@ const FILE_BYTES_MAX: u64 = 1 << 30;
 const TITLE_LINES_MAX: usize = 50;
 
 /// The most frequent of these in the header is the delimiter. The last wins a tie.
-const DELIMITERS: [u8; 3] = [b'\t', b';', b','];
+const DELIMITERS: [u8; 3] = *b"\t;,";
 
 /// A failure to read or parse a table.
 #[derive(Debug, thiserror::Error)]

@@ -42,7 +42,14 @@ pub enum TlsError {
     Verifier(#[source] rustls::client::VerifierBuilderError),
 }
 
-fn provider() -> Arc<CryptoProvider> {
+/// The cryptography of every TLS connection.
+#[doc(hidden)]
+#[must_use]
+#[expect(
+    deprecated,
+    reason = "ring lacks post-quantum key exchange, but SSH, S3 and secrets use it too"
+)]
+pub fn provider() -> Arc<CryptoProvider> {
     Arc::new(rustls::crypto::ring::default_provider())
 }
 

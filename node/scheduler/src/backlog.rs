@@ -180,7 +180,7 @@ fn equivalence_class<'a>(state: &'a State, lease: &'a Lease) -> Option<Class<'a>
     let fields = state.lease_fields(lease.id());
     // Which nodes can run a container or write a volume depends on the tenant.
     let contained_tenant =
-        Some(&requested.tenant).filter(|_| fields.mounts.is_some() || state.is_contained(state.needs_of(lease)));
+        (fields.mounts.is_some() || state.is_contained(state.needs_of(lease))).then_some(&requested.tenant);
     Some((
         &requested.request,
         conditions,

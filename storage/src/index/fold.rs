@@ -278,7 +278,7 @@ impl Fold {
         }
         let is_expired = |positions: &[u8]| cursor_at_end(positions).is_none_or(|last| last <= expired);
         let has_kept_end = |positions: &[u8]| {
-            let mut cursors = positions.chunks_exact(CURSOR_BYTES).filter_map(cursor_at_end);
+            let mut cursors = cursors_in(positions);
             cursors.any(|cursor| kept_ends.binary_search(&cursor).is_ok())
         };
         let first_unexpired_key = lease_key(EVENTS, LeaseId::from_index(expired.index + 1));
@@ -404,7 +404,7 @@ pub(super) fn events_of(db: &sled::Db, lease: LeaseId, after: Cursor, limit: usi
     let mut found = Vec::new();
     for positions in db.scan_prefix(lease_key(EVENTS, lease)).values() {
         let positions = positions?;
-        let cursors = positions.chunks_exact(CURSOR_BYTES).filter_map(cursor_at_end);
+        let cursors = cursors_in(&positions);
         found.extend(cursors.filter(|cursor| *cursor > after));
         if found.len() >= limit {
             break;
@@ -412,4 +412,9 @@ pub(super) fn events_of(db: &sled::Db, lease: LeaseId, after: Cursor, limit: usi
     }
     found.truncate(limit);
     Ok(found)
+}
+
+fn cursors_in(positions: &[u8]) -> impl Iterator<Item = Cursor> {
+    let (positions, _) = positions.as_chunks::<CURSOR_BYTES>();
+    positions.iter().filter_map(|position| cursor_at_end(position))
 }

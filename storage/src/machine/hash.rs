@@ -55,8 +55,8 @@ impl Scratch {
 fn sum<K, V>(map: &Map<K, V>, digest: impl Fn(&K, &V) -> Sum) -> [u8; 32] {
     let Sum(lanes) = map.sum(&digest);
     let mut out = [0; 32];
-    for (chunk, lane) in out.chunks_exact_mut(8).zip(lanes) {
-        chunk.copy_from_slice(&lane.to_le_bytes());
+    for (chunk, lane) in out.as_chunks_mut().0.iter_mut().zip(lanes) {
+        *chunk = lane.to_le_bytes();
     }
     out
 }

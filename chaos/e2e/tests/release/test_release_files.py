@@ -173,12 +173,12 @@ def test_the_renter_tutorial_with_the_wheel_against_the_package(tmp_path):
         (["--dist", "--only", "macos-arm64"], 69, "links only on a Mac"),
         (["--dist", "--only", "linux-riscv"], 64, "usage:"),
         (["--dist", "linux-riscv=/bin/true"], 64, "usage:"),
-        (["--dist"], 69, "Node.js 18 or newer with npm (found Node.js: v12.22.9)"),
-        ([], 69, "Node.js 18 or newer with npm (found Node.js: v12.22.9)"),
+        (["--dist"], 69, "Node.js 26 or newer with npm (found Node.js: v24.11.0)"),
+        ([], 69, "Node.js 26 or newer with npm (found Node.js: v24.11.0)"),
     ],
 )
 def test_packaging_fails_before_it_builds(tmp_path, arguments, status, message):
-    (tmp_path / "node").write_text("#!/bin/sh\necho v12.22.9\n")
+    (tmp_path / "node").write_text("#!/bin/sh\necho v24.11.0\n")
     (tmp_path / "node").chmod(0o755)
     env = {**os.environ, "PATH": f"{tmp_path}:{os.environ['PATH']}", "CARGO_TARGET_DIR": str(tmp_path / "target")}
     argv = [ROOT / "deploy/package.sh", *arguments]

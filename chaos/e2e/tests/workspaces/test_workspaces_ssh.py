@@ -202,7 +202,8 @@ def test_sftp_has_the_users_view_and_permissions(user, pair):
     assert (mode, owner) == ("640", uid)
     assert b"Permission denied" in user.sh("scp box:data/private .", code=1).stderr
     assert b"No such file" in user.sh(f"scp box:{marker} .", code=1).stderr
-    assert b"UTF-8" in user.sh(r"touch $'\xff'; scp $'\xff' box:", code=1).stderr
+    user.sh(r"mkdir raw; echo 1 >raw/$'\xff'; echo 2 >raw/$'\xfe'")
+    user.sh("scp -r raw box: && scp -r box:raw got && diff -r raw got")
 
 
 @pytest.mark.parametrize("trusted", ["true", "false"])

@@ -73,7 +73,7 @@ pub(super) fn start(
 
 /// Stands in for the production sampling thread.
 async fn sample(mut gpus: SimDevices, telemetry: SharedTelemetry, inventory_sender: watch::Sender<Vec<Device>>) {
-    for round in 1.. {
+    for round in 1..=u32::MAX {
         sample_once(&mut gpus, &telemetry, &inventory_sender, round);
         runtime::sleep(Duration::from_millis(SAMPLE_PERIOD_MS)).await;
     }
@@ -106,7 +106,7 @@ async fn report_containers(node: NodeId, incarnation: Incarnation, live: LiveRep
 
 /// Stands in for the active checks of one GPU. Some fail soon after the daemon starts, and every retry passes.
 async fn report_checks(node: NodeId, live: LiveReplica, propose: Arc<dyn Propose>) {
-    for round in 0_u64.. {
+    for round in 0..=u64::MAX {
         runtime::sleep(Duration::from_millis(700)).await;
         let state = live.source.state();
         let gpu = state.devices_of(node).next().map(|slot| slot.device.id);

@@ -1,7 +1,6 @@
 //! The HTTP client that talks to the identity provider.
 
 use std::path::Path;
-use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
@@ -100,7 +99,7 @@ fn tls_config_with_ca(path: &Path) -> Result<ClientConfig, Box<dyn std::error::E
     if roots.is_empty() {
         return Err("it holds no PEM certificate".into());
     }
-    let builder = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
+    let builder = ClientConfig::builder_with_provider(holdfast_net::tls::provider());
     let builder = builder.with_safe_default_protocol_versions()?;
     Ok(builder.with_root_certificates(roots).with_no_client_auth())
 }

@@ -47,7 +47,7 @@ impl Dial for TestDialer {
             "leader" => {
                 let cut = self
                     .cuts
-                    .fetch_update(Ordering::SeqCst, Ordering::SeqCst, |left| left.checked_sub(1));
+                    .try_update(Ordering::SeqCst, Ordering::SeqCst, |left| left.checked_sub(1));
                 tokio::spawn(serve(self.world.clone(), server_end, cut.is_ok()));
                 Ok(client_end)
             }

@@ -97,7 +97,7 @@ impl QueuePair for Fabric {
 
     fn write(&mut self, data: &[u8]) -> io::Result<()> {
         self.writes_left
-            .fetch_update(SeqCst, SeqCst, |left| left.checked_sub(1))
+            .try_update(SeqCst, SeqCst, |left| left.checked_sub(1))
             .map_err(|_| io::Error::other("link down"))?;
         lock(&self.buffers)[self.peer.queue_pair as usize] = data.to_vec();
         Ok(())

@@ -26,7 +26,7 @@ pub fn cell(text: &str) -> String {
 pub fn table(width: u16, head: &[&str], rows: impl IntoIterator<Item = Vec<String>>) -> String {
     let mut table = Table::new();
     table
-        .load_preset(presets::NOTHING)
+        .load_style(presets::NOTHING)
         .set_content_arrangement(ContentArrangement::Dynamic)
         .set_width(width.max(40));
     table.set_header(head.iter().map(|title| title.to_uppercase()));

@@ -28,7 +28,7 @@ pub(crate) enum SubscribeError {
     /// The node did not respond, or its response was invalid.
     Unreachable,
     /// The node rejected the subscription.
-    Refused(ErrorResponse),
+    Refused(Box<ErrorResponse>),
 }
 
 /// Opens a channel to an address. Returns `None` if it is unreachable.
@@ -87,7 +87,7 @@ impl EventLane {
         };
         match tokio::time::timeout(OPEN_TIMEOUT, handshake).await {
             Ok(Some(HelloResponse::Welcome { nodes, .. })) => Ok((Frames::new(address.to_owned(), channel), nodes)),
-            Ok(Some(HelloResponse::Refused(refused))) => Err(SubscribeError::Refused(refused)),
+            Ok(Some(HelloResponse::Refused(refused))) => Err(SubscribeError::Refused(Box::new(refused))),
             Ok(None) | Err(_) => Err(SubscribeError::Unreachable),
         }
     }

@@ -78,7 +78,8 @@ impl Processes for FakeProcesses {
             // `Silent`: the supervisor is unresponsive or, as here, still launching.
             self.runs.insert(run, ObservedState::Silent);
         }
-        Some(self.launch(run, spec)).filter(|_| !self.is_slow)
+        let launched = self.launch(run, spec);
+        (!self.is_slow).then_some(launched)
     }
 
     /// Sends a control request to a run's supervisor. `Bound` caps the fencing deadline.

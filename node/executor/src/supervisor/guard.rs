@@ -122,7 +122,7 @@ impl FromGuard {
 
 fn encode(words: [u64; 3]) -> [u8; MESSAGE_BYTES] {
     let mut bytes = [0; MESSAGE_BYTES];
-    for (slot, word) in bytes.chunks_exact_mut(8).zip(words) {
+    for (slot, word) in bytes.as_chunks_mut::<8>().0.iter_mut().zip(words) {
         slot.copy_from_slice(&word.to_le_bytes());
     }
     bytes
@@ -130,10 +130,8 @@ fn encode(words: [u64; 3]) -> [u8; MESSAGE_BYTES] {
 
 fn decode(bytes: &[u8; MESSAGE_BYTES]) -> [u64; 3] {
     let mut words = [0; 3];
-    for (word, slot) in words.iter_mut().zip(bytes.chunks_exact(8)) {
-        let mut raw = [0; 8];
-        raw.copy_from_slice(slot);
-        *word = u64::from_le_bytes(raw);
+    for (word, slot) in words.iter_mut().zip(bytes.as_chunks().0) {
+        *word = u64::from_le_bytes(*slot);
     }
     words
 }

@@ -92,7 +92,7 @@ impl Proxy {
         let matcher = Matcher::builder()
             .all(self.url.0.as_str())
             .no(self.exceptions.as_str())
-            .build();
+            .build_lossy();
         matcher.intercept(&destination.as_str().parse().ok()?)
     }
 

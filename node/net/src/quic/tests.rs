@@ -344,7 +344,7 @@ fn custom_client(
     let mut store = rustls::RootCertStore::empty();
     store.add(roots.certificate().clone()).unwrap();
     let key = rustls::pki_types::PrivateKeyDer::Pkcs8(key.to_pkcs8().expose().clone().into());
-    let mut tls = rustls::ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
+    let mut tls = rustls::ClientConfig::builder_with_provider(crate::tls::provider())
         .with_protocol_versions(&[&rustls::version::TLS13])
         .unwrap()
         .with_root_certificates(store)

@@ -1,16 +1,19 @@
 //! An SFTP server: version 3, with the OpenSSH extensions that `scp`, `sftp` and sshfs use.
 
 use std::collections::BTreeMap;
+use std::ffi::OsStr;
 use std::fs::{self, DirBuilder, File, Metadata, OpenOptions, Permissions, ReadDir};
 use std::io::{self, BufRead, ErrorKind, Write};
 use std::os::fd::AsRawFd;
+use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt, PermissionsExt, chown, symlink};
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use russh_sftp::extensions::{EXPAND_PATH, FSYNC, HARDLINK, HardlinkExtension, STATVFS};
 use russh_sftp::protocol::{
-    self, Attrs, Data, ExtendedReply, FileAttributes, Handle, Name, OpenFlags, Packet, StatusCode, Version,
+    self, Attrs, Data, ExtendedReply, FileAttributes, Handle, Name, OpenFlags, Packet, SftpHandle, SftpString,
+    StatusCode, Version,
 };
 use rustix::fs::{AtFlags, CWD, OFlags, Timespec, Timestamps};
 
@@ -25,8 +28,8 @@ const POSIX_RENAME: &str = "posix-rename@openssh.com";
 /// Open handles. The limit on open files bounds them.
 #[derive(Default)]
 struct Server {
-    files: BTreeMap<String, File>,
-    directories: BTreeMap<String, ReadDir>,
+    files: BTreeMap<SftpHandle, File>,
+    directories: BTreeMap<SftpHandle, ReadDir>,
     opened: u64,
 }
 
@@ -67,15 +70,8 @@ fn failure(id: u32, error: &io::Error) -> Packet {
     Packet::status(id, code, &error.to_string(), "en")
 }
 
-/// Rejects a name that was not UTF-8. russh-sftp replaces invalid bytes, so two files could end up with the same name.
-fn new_name(path: &str) -> io::Result<&str> {
-    match path.contains(char::REPLACEMENT_CHARACTER) {
-        true => Err(io::Error::new(
-            ErrorKind::InvalidFilename,
-            "SFTP needs UTF-8 file names; use `scp -O` or rsync",
-        )),
-        false => Ok(path),
-    }
+fn path(bytes: &[u8]) -> &Path {
+    OsStr::from_bytes(bytes).as_ref()
 }
 
 fn attributes(metadata: &Metadata) -> FileAttributes {
@@ -123,8 +119,8 @@ fn set_attributes(path: &Path, open: Option<&File>, new: &FileAttributes) -> io:
 }
 
 /// As in OpenSSH, the last component need not exist: `scp -r` resolves a directory before it creates it.
-fn resolve(path: &str) -> io::Result<PathBuf> {
-    let path = Path::new(".").join(path);
+fn resolve(name: &[u8]) -> io::Result<PathBuf> {
+    let path = Path::new(".").join(path(name));
     path.canonicalize()
         .or_else(|error| match path.parent().zip(path.file_name()) {
             Some((parent, name)) if error.kind() == ErrorKind::NotFound => Ok(parent.canonicalize()?.join(name)),
@@ -133,7 +129,7 @@ fn resolve(path: &str) -> io::Result<PathBuf> {
 }
 
 fn name(id: u32, path: &Path) -> Packet {
-    let files = vec![protocol::File::dummy(path.to_string_lossy())];
+    let files = vec![protocol::File::dummy(path.as_os_str().as_bytes())];
     Name { id, files }.into()
 }
 
@@ -142,7 +138,7 @@ fn decode<T: serde::de::DeserializeOwned>(data: Vec<u8>) -> io::Result<T> {
 }
 
 impl Server {
-    fn file(&self, handle: &str) -> io::Result<&File> {
+    fn file(&self, handle: &SftpHandle) -> io::Result<&File> {
         Ok(self.files.get(handle).ok_or(ErrorKind::InvalidInput)?)
     }
 
@@ -182,14 +178,14 @@ impl Server {
                 let file = OpenOptions::from(open.pflags - OpenFlags::APPEND)
                     .custom_flags(append.bits().cast_signed())
                     .mode(open.attrs.permissions.unwrap_or(0o666))
-                    .open(new_name(&open.filename)?)?;
+                    .open(path(&open.filename))?;
                 let handle = self.next_handle();
                 self.files.insert(handle.clone(), file);
                 Handle { id, handle }.into()
             }
             Packet::OpenDir(open) => {
                 let handle = self.next_handle();
-                self.directories.insert(handle.clone(), fs::read_dir(open.path)?);
+                self.directories.insert(handle.clone(), fs::read_dir(path(&open.path))?);
                 Handle { id, handle }.into()
             }
             Packet::Read(read) => {
@@ -203,19 +199,19 @@ impl Server {
                 }
             }
             Packet::ReadDir(read) => self.list(id, &read.handle)?,
-            Packet::Stat(target) => stat(fs::metadata(target.path)?),
-            Packet::Lstat(target) => stat(fs::symlink_metadata(target.path)?),
+            Packet::Stat(target) => stat(fs::metadata(path(&target.path))?),
+            Packet::Lstat(target) => stat(fs::symlink_metadata(path(&target.path))?),
             Packet::Fstat(target) => stat(self.file(&target.handle)?.metadata()?),
             Packet::RealPath(target) => name(id, &resolve(&target.path)?),
-            Packet::ReadLink(target) => name(id, &fs::read_link(target.path)?),
+            Packet::ReadLink(target) => name(id, &fs::read_link(path(&target.path))?),
             Packet::Extended(extended) => self.extension(id, &extended.request, extended.data)?,
             change => self.change(change).map(|()| Packet::error(id, StatusCode::Ok))?,
         })
     }
 
-    fn next_handle(&mut self) -> String {
+    fn next_handle(&mut self) -> SftpHandle {
         self.opened += 1;
-        self.opened.to_string()
+        self.opened.to_string().into()
     }
 
     fn change(&mut self, request: Packet) -> io::Result<()> {
@@ -226,7 +222,7 @@ impl Server {
                 Ok(closed.then_some(()).ok_or(ErrorKind::InvalidInput)?)
             }
             Packet::Write(write) => self.file(&write.handle)?.write_all_at(&write.data, write.offset),
-            Packet::SetStat(set) => set_attributes(set.path.as_ref(), None, &set.attrs),
+            Packet::SetStat(set) => set_attributes(path(&set.path), None, &set.attrs),
             Packet::FSetStat(set) => {
                 let file = self.file(&set.handle)?;
                 set_attributes(
@@ -235,22 +231,22 @@ impl Server {
                     &set.attrs,
                 )
             }
-            Packet::Remove(remove) => fs::remove_file(remove.filename),
+            Packet::Remove(remove) => fs::remove_file(path(&remove.filename)),
             Packet::MkDir(make) => DirBuilder::new()
                 .mode(make.attrs.permissions.unwrap_or(0o777))
-                .create(new_name(&make.path)?),
-            Packet::RmDir(remove) => fs::remove_dir(remove.path),
-            Packet::Rename(rename) if fs::symlink_metadata(&rename.newpath).is_ok() => {
+                .create(path(&make.path)),
+            Packet::RmDir(remove) => fs::remove_dir(path(&remove.path)),
+            Packet::Rename(rename) if fs::symlink_metadata(path(&rename.newpath)).is_ok() => {
                 Err(ErrorKind::AlreadyExists.into())
             }
-            Packet::Rename(rename) => fs::rename(rename.oldpath, new_name(&rename.newpath)?),
+            Packet::Rename(rename) => fs::rename(path(&rename.oldpath), path(&rename.newpath)),
             // OpenSSH swapped the draft's two arguments, and clients follow it.
-            Packet::Symlink(link) => symlink(new_name(&link.linkpath)?, new_name(&link.targetpath)?),
+            Packet::Symlink(link) => symlink(path(&link.linkpath), path(&link.targetpath)),
             _ => Err(ErrorKind::Unsupported.into()),
         }
     }
 
-    fn list(&mut self, id: u32, handle: &str) -> io::Result<Packet> {
+    fn list(&mut self, id: u32, handle: &SftpHandle) -> io::Result<Packet> {
         let entries = self.directories.get_mut(handle).ok_or(ErrorKind::InvalidInput)?;
         let mut files = Vec::new();
         while files.len() < ENTRIES_MAX
@@ -260,7 +256,7 @@ impl Server {
                 Err(error) if error.kind() == ErrorKind::NotFound => continue,
                 metadata => metadata?,
             };
-            let mut file = protocol::File::new(entry.file_name().to_string_lossy(), attributes(&metadata));
+            let mut file = protocol::File::new(entry.file_name().as_bytes(), attributes(&metadata));
             if metadata.is_symlink() {
                 file.longname.replace_range(..1, "l");
             }
@@ -276,22 +272,17 @@ impl Server {
     fn extension(&self, id: u32, request: &str, data: Vec<u8>) -> io::Result<Packet> {
         match request {
             POSIX_RENAME => decode(data)
-                .and_then(|HardlinkExtension { oldpath, newpath }| fs::rename(oldpath, new_name(&newpath)?))?,
+                .and_then(|HardlinkExtension { oldpath, newpath }| fs::rename(path(&oldpath), path(&newpath)))?,
             HARDLINK => decode(data)
-                .and_then(|HardlinkExtension { oldpath, newpath }| fs::hard_link(oldpath, new_name(&newpath)?))?,
-            FSYNC => self.file(&decode::<String>(data)?)?.sync_all()?,
+                .and_then(|HardlinkExtension { oldpath, newpath }| fs::hard_link(path(&oldpath), path(&newpath)))?,
+            FSYNC => self.file(&decode(data)?)?.sync_all()?,
             EXPAND_PATH => {
-                let path: String = decode(data)?;
-                let in_home = path
-                    .strip_prefix('~')
-                    .filter(|rest| rest.is_empty() || rest.starts_with('/'));
-                return Ok(name(
-                    id,
-                    &resolve(in_home.map_or(&path, |rest| rest.trim_start_matches('/')))?,
-                ));
+                let given: SftpString = decode(data)?;
+                let in_home = path(&given).strip_prefix("~").map(|rest| rest.as_os_str().as_bytes());
+                return Ok(name(id, &resolve(in_home.unwrap_or(&given))?));
             }
             STATVFS => {
-                let disk = rustix::fs::statvfs(decode::<String>(data)?)?;
+                let disk = rustix::fs::statvfs(path(&decode::<SftpString>(data)?))?;
                 let blocks = [disk.f_bsize, disk.f_frsize, disk.f_blocks, disk.f_bfree, disk.f_bavail];
                 // The protocol has two flags: read-only and nosuid.
                 let rest = [

@@ -193,8 +193,8 @@ pub(crate) fn fill_from(numbers: &mut [f32], bytes: &[u8]) -> bool {
     if bytes.len() != numbers.len() * 4 {
         return false;
     }
-    for (number, chunk) in numbers.iter_mut().zip(bytes.chunks_exact(4)) {
-        *number = f32::from_le_bytes(chunk.try_into().expect("chunks of exactly four bytes"));
+    for (number, chunk) in numbers.iter_mut().zip(bytes.as_chunks().0) {
+        *number = f32::from_le_bytes(*chunk);
     }
     true
 }

@@ -5,7 +5,7 @@
 //! lease has a checkpoint and has run for a minimum time.
 
 use holdfast_proto::billing::account;
-use holdfast_proto::displacement::{Cause, OutrankedCause};
+use holdfast_proto::displacement::Cause;
 use holdfast_proto::event::Event;
 use holdfast_proto::id::{Epoch, LeaseId, NodeId};
 use holdfast_proto::lease::Plan;
@@ -70,7 +70,7 @@ pub(super) fn displace(draft: &mut Draft, id: LeaseId, epoch: Epoch, cause: &Cau
             let queued = draft.lease(cause.by)?;
             let needed = "only a lease that waits and has a higher priority takes devices, where operators let it";
             check_preemptible(draft, &lease, &queued, needed)?;
-            eviction = Some(Eviction::Outranked(OutrankedCause::clone(cause)));
+            eviction = Some(Eviction::Outranked(**cause));
             format!("{} has a higher priority", cause.by)
         }
         Cause::Resized(size) => {

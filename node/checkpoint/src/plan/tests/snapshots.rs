@@ -447,7 +447,9 @@ fn after_a_power_loss_files_in_use_and_independent_files_stay_as_on_the_disk() {
 fn rolled_back_by_power_loss(job: &Job) -> Vec<String> {
     let record = serde_json::from_value(serde_json::to_value(&job.scanners[0].record).unwrap()).unwrap();
     let listing = Scanner::new(record, 0).scan_directory(&job.path("0"), job.now_ms, Some(End::Vanished));
-    let plan = Planner::new(true, 1).plan(&[listing.clone()], job.now_ms, true).0;
+    let plan = Planner::new(true, 1)
+        .plan(std::slice::from_ref(&listing), job.now_ms, true)
+        .0;
     let is_taken = |entry: &Entry| {
         let mut planned = plan.iter().flat_map(|plan| &plan.files[&0]);
         planned.any(|file| file.stat == entry.stat && file.saved != Saved::Previous)

@@ -497,7 +497,7 @@ pub(super) async fn update(args: UpdateArgs, client: &Client, console: &mut Cons
     };
     let (settings, health) = (args.settings(settings, console)?, args.health(health));
     let mut options = args.options(replace, client).await?;
-    let base = Some(&current).filter(|_| !replace);
+    let base = (!replace).then_some(&current);
     let (instance, job_from_flags) = args
         .instance_request(base, (upload || has_command, settings.instances_max), client, console)
         .await?;

@@ -123,7 +123,7 @@ pub(super) async fn prepare(
         .choices(
             &found.architecture,
             plan,
-            Some(&lease.shape.place.devices).filter(|_| request.has_gpus),
+            request.has_gpus.then_some(&lease.shape.place.devices),
         )
         .map_err(CliError::Usage)?;
     let choice = market::first_allowed(choices, lease, client)
