@@ -68,7 +68,7 @@ export async function send(request: Request): Promise<Response> {
   request.headers.set("holdfast-csrf", "1");
   const isRead = request.method === "GET";
   if (!isRead && !request.headers.has("holdfast-request-id")) request.headers.set("holdfast-request-id", requestId());
-  for (let attempts = 1; ; ) {
+  for (let attempts = 1; ;) {
     try {
       return await (isRead ? read(request) : attempt(request));
     } catch (error) {

@@ -125,7 +125,7 @@ function Inputs({ models, terms, quoteRef }: Props & { quoteRef: { current?: Quo
 }
 
 export function BuyCommitment({ done }: { done: () => void }): JSX.Element | null {
-  const [quoteRef, sendOnce] = [useRef<Quoted>(), useIdempotentRequest<CommitmentRequest>()];
+  const [quoteRef, sendOnce] = [useRef<Quoted | undefined>(undefined), useIdempotentRequest<CommitmentRequest>()];
   const { data } = useQuery(null, async (): Promise<Props> => {
     const [{ policy }, { offers }] = await Promise.all([body(api.GET("/v1/pricing")), body(api.GET("/v1/offers"))]);
     return { terms: policy.commitments ?? [], models: offers.map(({ model }) => model) };

@@ -35,7 +35,7 @@ async function eventAt(position: string): Promise<Evidence[]> {
 /** A lease's history from `from` through `through`, preceded by the placement that set its rate. */
 async function history(lease: string, from: string, through?: string | null): Promise<Evidence[]> {
   let lines: Schemas["HistoryLine"][] = [];
-  for (let after: string | undefined; !after || !through || compare(after, through) < 0; ) {
+  for (let after: string | undefined; !after || !through || compare(after, through) < 0;) {
     const params = { path: { lease }, query: { after } };
     const page = await body(api.GET("/v1/leases/{lease}/events", { params })).catch(ignoreExpired);
     if (!page || page.next === after) break;

@@ -37,7 +37,7 @@ function useInvoice(month: string): [Query<Document>, refresh: () => Promise<voi
   // Entries come with their lines, so that those of a draft add up.
   const query = { tenant: chosenTenant(), currency: parameter("currency") || undefined, explain: true };
   const key = JSON.stringify([month, query]);
-  const last = useRef<{ key: string; invoice: Document }>();
+  const last = useRef<{ key: string; invoice: Document } | undefined>(undefined);
   const fetch = async (): Promise<Document> => {
     const invoice = await body(api.GET("/v1/invoices/{month}", { params: { path: { month }, query } }));
     last.current = { key, invoice };

@@ -116,7 +116,7 @@ export function Launch(): JSX.Element {
   const linked = ["model", "gpus", "plan", "zone", "tenant"].filter(parameter).map((name) => [name, parameter(name)]);
   const [typed, setTyped] = useState<Partial<Draft>>(Object.fromEntries(linked));
   const offers = useOffers(typed.tenant ?? "");
-  const firstModel = useRef<string>();
+  const firstModel = useRef<string | undefined>(undefined);
   const form = (offers: Offers): JSX.Element => {
     firstModel.current ??= (offers.offers.find(({ free }) => free) ?? offers.offers[0])?.model ?? "";
     const draft = { ...BLANK, model: firstModel.current, ...typed };

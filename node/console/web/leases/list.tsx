@@ -74,7 +74,7 @@ export function Leases(): JSX.Element {
     status: group?.[2] ?? ALL,
     tenant: tenant || undefined,
   };
-  const newest = useRef<string>();
+  const newest = useRef<string | undefined>(undefined);
   const paging = usePaging(filters, PAGE_SIZE);
   const query = { ...filters, limit: paging.limit, cursor: paging.cursor };
   // A list with ended leases is costly to count, so it ignores events that cannot change this page.

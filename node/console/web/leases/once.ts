@@ -11,7 +11,7 @@ type SendOnce<T> = <R>(key: unknown, body: T, post: (request: RequestWithId<T>) 
 
 /** Returns a function that sends a request. While an outcome is unknown, the same key repeats the same request. */
 export function useIdempotentRequest<T>(): SendOnce<T> {
-  const pending = useRef<{ key: string; request: RequestWithId<T> }>();
+  const pending = useRef<{ key: string; request: RequestWithId<T> } | undefined>(undefined);
   return async (given, body, post) => {
     const key = JSON.stringify(given);
     if (pending.current?.key !== key)

@@ -59,7 +59,7 @@ async function scan(
 /** Takes one request's chunks from `pending`, each prefixed with its length. */
 function batch(pending: Blob[]): Blob {
   const parts: BlobPart[] = [];
-  for (let size = 0; pending.length && size < BATCH_BYTES; ) {
+  for (let size = 0; pending.length && size < BATCH_BYTES;) {
     const [blob, length] = [pending.pop() as Blob, new DataView(new ArrayBuffer(4))];
     length.setUint32(0, blob.size);
     parts.push(length, blob);
@@ -85,13 +85,13 @@ export async function upload(
   };
   const [entries, blobs] = await scan(files, advance);
   const url = `/v1/uploads/chunks?${new URLSearchParams(tenant ? { tenant } : {})}`;
-  for (let restarts = 0, previouslyMissing = Infinity; restarts < RESTARTS_MAX; ) {
+  for (let restarts = 0, previouslyMissing = Infinity; restarts < RESTARTS_MAX;) {
     const status = await body(api.POST("/v1/uploads", { params: { query: { tenant } }, body: { entries } }));
     if (status.upload) return status.upload;
     const pending = status.missing.flatMap(({ digest }) => blobs.get(digest) ?? []);
     if (pending.length >= previouslyMissing) restarts++;
     [previouslyMissing, done] = [pending.length, 2 * total - sizeOf(pending)];
-    for (const until = Date.now() + RELIST_MS; pending.length && Date.now() < until; ) {
+    for (const until = Date.now() + RELIST_MS; pending.length && Date.now() < until;) {
       const chunks = await batch(pending).arrayBuffer();
       await send(new Request(url, { method: "PUT", body: chunks }));
       advance(chunks.byteLength);

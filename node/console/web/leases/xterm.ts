@@ -20,7 +20,7 @@ export interface ExitStatus {
  * Its `documentOverride` option does not reach the style element of the scroll bar.
  */
 function allowStyles(): () => void {
-  const nonce = document.querySelector<HTMLElement>("script[nonce]")?.nonce;
+  const nonce = document.querySelector<HTMLElement>("script[nonce]")?.nonce ?? "";
   const create = (tag: string): HTMLElement => {
     const element = Document.prototype.createElement.call(document, tag);
     if (tag === "style") element.nonce = nonce;
@@ -40,12 +40,12 @@ function connect(terminal: Terminal, path: string, ended: (exitStatus: ExitStatu
   const socket = new WebSocket(`${location.origin.replace(/^http/, "ws")}${path}`);
   socket.binaryType = "arraybuffer";
   const size = (): object => ({ rows: terminal.rows, columns: terminal.cols });
-  const queued: (string | Uint8Array)[] = [];
-  const send = (message: string | Uint8Array): void => {
+  const queued: (string | Uint8Array<ArrayBuffer>)[] = [];
+  const send = (message: string | Uint8Array<ArrayBuffer>): void => {
     if (socket.readyState === WebSocket.CONNECTING) queued.push(message);
     else if (socket.readyState === WebSocket.OPEN) socket.send(message);
   };
-  const sendInput = (data: Uint8Array): void => {
+  const sendInput = (data: Uint8Array<ArrayBuffer>): void => {
     for (let at = 0; at < data.length; at += MESSAGE_BYTES)
       send(Uint8Array.of(STDIN, ...data.subarray(at, at + MESSAGE_BYTES)));
   };

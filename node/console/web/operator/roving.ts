@@ -37,7 +37,7 @@ function move(table: Element, event: KeyboardEvent): void {
 }
 
 /** The links must be rendered with `tabIndex={-1}`. The DOM is updated directly, to avoid a render per key. */
-export function useRovingTabIndex(table: RefObject<HTMLElement>): void {
+export function useRovingTabIndex(table: RefObject<HTMLElement | null>): void {
   useLayoutEffect(() => {
     const element = table.current;
     if (!element) return;

@@ -62,7 +62,7 @@ function options(labels: string[], unit: string, max: number | undefined, locale
 }
 
 export function Chart({ title, unit, times, series, max }: ChartProps): JSX.Element {
-  const [box, plot] = [useRef<HTMLDivElement>(null), useRef<uPlot>()];
+  const [box, plot] = [useRef<HTMLDivElement>(null), useRef<uPlot | undefined>(undefined)];
   const hasData = series.some(({ values }) => values.some((value) => value !== null));
   const optionsKey = JSON.stringify([
     series.map(({ label }) => label),

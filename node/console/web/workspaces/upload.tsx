@@ -47,7 +47,7 @@ async function stream(socket: WebSocket, archive: Blob, progress: (share: number
 
 export function Upload({ workspace, done, look }: Props & { look?: string }): JSX.Element {
   const [files, directory] = [useRef<HTMLInputElement>(null), useRef<HTMLInputElement>(null)];
-  const [socketRef, [share, setShare]] = [useRef<WebSocket>(), useState<number>()];
+  const [socketRef, [share, setShare]] = [useRef<WebSocket | undefined>(undefined), useState<number>()];
   const { name, state, kind } = workspace;
   const submit = async (value: Values): Promise<JSX.Element> => {
     const chosen = [...(files.current?.files ?? []), ...(directory.current?.files ?? [])];
