@@ -19,6 +19,8 @@ use super::secret::Secret;
 use super::sha256;
 use crate::env::{Entropy, OsEntropy};
 
+/// Not rcgen's default: nodes of every release verify the CA's statements as P-256.
+const ALGORITHM: &rcgen::SignatureAlgorithm = &rcgen::PKCS_ECDSA_P256_SHA256;
 /// Certificates are backdated so that a peer with a slow clock accepts them.
 const BACKDATE: Duration = Duration::from_secs(3_600);
 pub(super) const NODE_VALIDITY: Duration = Duration::from_secs(365 * 86_400);
@@ -62,7 +64,7 @@ impl NodeKey {
     /// Generates a key, and thus a new node ID.
     pub fn generate() -> Result<Self, CaError> {
         Ok(Self {
-            pair: KeyPair::generate().map_err(CaError::Generate)?,
+            pair: KeyPair::generate_for(ALGORITHM).map_err(CaError::Generate)?,
         })
     }
 
@@ -103,7 +105,7 @@ pub struct ClusterCa {
 impl ClusterCa {
     /// Generates a self-signed CA for `cluster`.
     pub fn generate(cluster: ClusterId, wall_ms: u64) -> Result<Self, CaError> {
-        let key = KeyPair::generate().map_err(CaError::Generate)?;
+        let key = KeyPair::generate_for(ALGORITHM).map_err(CaError::Generate)?;
         let mut params = CertificateParams::default();
         params
             .distinguished_name
