@@ -31,7 +31,7 @@ build_std() (
     : >src/lib.rs
     PATH=$rust/bin:$PATH RUSTC_BOOTSTRAP=1 RUSTFLAGS=-Cembed-bitcode=yes \
         cargo build --quiet --release --target "$target" --target-dir target -Zbuild-std=std,panic_abort,test
-    find "target/$target" -path '*/deps/lib*' ! -name 'libempty-*' -exec cp -t "$libraries.partial" {} +
+    find "target/$target" -regex '.*/lib[^/]*\.r\(lib\|meta\)' ! -name 'libempty*' -exec cp -t "$libraries.partial" {} +
     mv "$libraries.partial" "$libraries"
     rm -r "$empty"
 ) 9>"$CACHE/sysroot.lock"
