@@ -50,7 +50,12 @@ pub enum TlsError {
     reason = "ring lacks post-quantum key exchange, but SSH, S3 and secrets use it too"
 )]
 pub fn provider() -> Arc<CryptoProvider> {
-    Arc::new(rustls::crypto::ring::default_provider())
+    use rustls::crypto::ring::{default_provider, kx_group};
+    Arc::new(CryptoProvider {
+        // Not rustls's order: nodes of every release recognise Holdfast's own clients by this one.
+        kx_groups: vec![kx_group::X25519, kx_group::SECP256R1, kx_group::SECP384R1],
+        ..default_provider()
+    })
 }
 
 fn roots(ca: &CertificateDer<'static>) -> Result<Arc<RootCertStore>, TlsError> {
