@@ -86,7 +86,12 @@ pub fn peer_server(
         server: None,
         serves_clients,
     };
-    let mut config = ServerConfig::builder_with_provider(provider())
+    // rustls would choose P-384, which costs a round trip because peers send an X25519 key share.
+    let mut provider = Arc::unwrap_or_clone(provider());
+    provider
+        .kx_groups
+        .retain(|group| group.name() != rustls::NamedGroup::secp384r1);
+    let mut config = ServerConfig::builder_with_provider(Arc::new(provider))
         .with_protocol_versions(&[&rustls::version::TLS13])
         .map_err(TlsError::Setup)?
         .with_client_cert_verifier(Arc::new(verifier))

@@ -32,13 +32,16 @@ fn trusting(root: &CertificateDer<'static>) -> ClientConfig {
 fn connects(server: &ServerConfig, client: &ClientConfig, host: &'static str) -> bool {
     let mut server = ServerConnection::new(Arc::new(server.clone())).unwrap();
     let mut client = ClientConnection::new(Arc::new(client.clone()), host.try_into().unwrap()).unwrap();
-    let (mut hello, mut reply) = (Vec::new(), Vec::new());
-    client.write_tls(&mut hello).unwrap();
-    server.read_tls(&mut &hello[..]).unwrap();
-    server.process_new_packets().unwrap();
-    server.write_tls(&mut reply).unwrap();
-    client.read_tls(&mut &reply[..]).unwrap();
-    client.process_new_packets().is_ok() && !client.is_handshaking()
+    // The server may ask for another key share, and then chooses its certificate from the second hello.
+    (0..2).any(|_| {
+        let (mut hello, mut reply) = (Vec::new(), Vec::new());
+        client.write_tls(&mut hello).unwrap();
+        server.read_tls(&mut &hello[..]).unwrap();
+        server.process_new_packets().unwrap();
+        server.write_tls(&mut reply).unwrap();
+        client.read_tls(&mut &reply[..]).unwrap();
+        client.process_new_packets().is_ok() && !client.is_handshaking()
+    })
 }
 
 #[test]
