@@ -49,6 +49,8 @@ impl Scanner {
                     .as_ref()
                     .is_some_and(|target| lost.contains(&name(target))),
                 Kind::Deleted if self.safe_deletions.covers(path) => false,
+                // The checkpoint has it half written, so it replaces no save. Its data is synced under any new name.
+                Kind::Deleted if self.record.open.contains(path) && !self.record.finished.contains_key(path) => false,
                 Kind::Deleted => !lost.is_empty() && !format::is_in_database(path, files) && !self.is_taken(path),
                 // It is still in use, unless its format shows it to be a save.
                 Kind::File => {

@@ -507,3 +507,19 @@ fn a_file_that_was_kept_under_its_temporary_name_stays_after_its_rename() {
     let kept = job.after(5);
     assert!(kept.split(' ').any(|path| path == "0/table_step_3_1.pt"), "{kept}");
 }
+
+#[test]
+fn after_a_power_loss_a_half_written_file_does_not_return_beside_its_new_name() {
+    for name in ["table.tmp", "table~", "draft"] {
+        let mut job = Job::new(1);
+        job.write(&format!("0/{name}<data 0/save.1<state"));
+        let file = append(&job, name);
+        assert!(job.after(55).contains(name));
+        drop(file);
+        fs::rename(job.path("0").join(name), job.path("0/table")).unwrap();
+        job.write("0/save.2<");
+        fs::remove_file(job.path("0/save.1")).unwrap();
+        lose_power(&mut job);
+        assert_eq!(job.after(1), "0/save.1* 0/table", "{name}");
+    }
+}
