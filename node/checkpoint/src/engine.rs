@@ -260,7 +260,7 @@ impl Engine {
             }
             let Record {
                 restored,
-                finished,
+                open,
                 lacks_older,
                 ..
             } = Record::load(&*context.disk, &run);
@@ -271,7 +271,7 @@ impl Engine {
                     .iter()
                     .map(|(path, (_, origin))| (path.clone(), *origin))
                     .collect(),
-                |path| restored.contains_key(path) && !finished.contains_key(path),
+                |path| open.contains(path),
                 lacks_older,
             )?;
             let is_empty = || (context.disk.list(&run.join(CHECKPOINTS_DIR))).is_ok_and(|names| names.is_empty());
