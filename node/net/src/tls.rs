@@ -598,6 +598,20 @@ mod tests {
     }
 
     #[test]
+    fn a_peer_accepts_the_first_key_share() {
+        let (node, class) = (member(&new_ca()), Class::Control);
+        let server = peer_server(&node, Arc::default(), &[class], false).unwrap();
+        let client = peer_client(&node, Arc::default(), class).unwrap();
+        let mut server = rustls::ServerConnection::new(Arc::new(server)).unwrap();
+        let mut client = rustls::ClientConnection::new(Arc::new(client), "node".try_into().unwrap()).unwrap();
+        let mut hello = Vec::new();
+        client.write_tls(&mut hello).unwrap();
+        server.read_tls(&mut &hello[..]).unwrap();
+        server.process_new_packets().unwrap();
+        assert_eq!(server.handshake_kind(), Some(rustls::HandshakeKind::Full));
+    }
+
+    #[test]
     fn a_removed_node_is_logged_once() {
         let admission = Admission::default();
         let logged = [1, 1, 2, 1].map(|node| admission.note_rejection(NodeId(node)));
