@@ -24,6 +24,8 @@ HEARTBEAT, UNREACHABLE_AFTER = SECOND // 2, 3 * SECOND // 2
 LOG_PERIOD = 2 * SECOND
 # Running time that is missing from the event log and reported later by its node is not billed if shorter than this.
 UNREPORTED = SECOND
+# The promised tolerance: billed time may exceed the true time by this much for each infrastructure fault.
+FAULT_EXCESS_MAX = 5 * SECOND
 STOP_EVENTS = ("lease-ending", "lease-preempted", "lease-displaced", "placement-abandoned", "allocation-exited")
 
 Period = set[int]
@@ -200,6 +202,10 @@ class History:
         start = self.time_bounds(began, logged("allocation-started")[:1], nodes)
         last = max(rank.last_seen for rank in ranks)
         stop = end = self.time_bounds([last], [at for at in logged("allocation-exited")[-1:] if at > last], nodes)
+        # A fault between an exit and its report delays the report, also if it is that of the leader alone.
+        reported = max([last, *logged("allocation-exited")])
+        if any(last < fault.recovered and fault.began < reported for fault in self.faults):
+            stop = end = Bounds(end.least, max(end.most, min(reported, last + FAULT_EXCESS_MAX)))
         if sigterms := [rank.sigterm for rank in ranks if rank.sigterm]:
             causes = sorted(logged(*STOP_EVENTS), key=lambda at: abs(at - min(sigterms)))
             stop = self.time_bounds([min(sigterms)], causes[:1], nodes)
@@ -247,7 +253,7 @@ class History:
         minimum: int,
         grace: int = UNBILLED_STOP_MAX,
     ) -> Bounds:
-        """The billable ticks of all of a lease's attempts. A lease that is billed at all pays at least `minimum`."""
+        """The billable ticks of all of a lease's attempts. Without a fault, any bill is at least `minimum`."""
         own = [event for event in self.events if event.data.get("lease") == lease]
         accepted = {(e.data["epoch"], e.data["attempt"]) for e in own if e.type == "allocation-started"}
         least = most = 0
@@ -261,7 +267,9 @@ class History:
                 reports = [e for e in events if e.type in ("allocation-started", "allocation-exited")]
                 since, until = self.time_bounds([reports[0].at], [reports[-1].at], {e.data["node"] for e in reports})
                 most += until - since + HEARTBEAT
-        return Bounds(least and max(least, minimum), most and max(most, minimum))
+        # After a fault, a bill may fall short by more than any minimum.
+        is_interrupted = any(self.terminating_fault(rank) for ranks in attempts.values() for rank in ranks)
+        return Bounds(least if is_interrupted else least and max(least, minimum), most and max(most, minimum))
 
     def outage_periods(self, node: str, ranks: list[Rank]) -> tuple[Period, Period]:
         """When a node's GPUs were certainly unavailable, and when they may have been."""

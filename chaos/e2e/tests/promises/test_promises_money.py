@@ -326,6 +326,15 @@ def test_the_money_model_is_tight_on_an_idle_machine(term, last, gaps, fault, se
     assert seconds - (1.5 if fault else 1) < least / SECOND <= seconds <= most / SECOND < seconds + 1
 
 
+# The workload exits at 9 s, and its node is cut off from 10 s on.
+@pytest.mark.parametrize(("reported", "seconds"), [(9, 9), (12, 12), (21, 14)])
+def test_the_money_model_tolerates_five_seconds_for_a_delayed_exit(reported, seconds):
+    history = History([Fault("partition", {"a"}, *(at * SECOND for at in (10, 10, 20, 21)))])
+    events = [Event(reported * SECOND, "allocation-exited", {"node": "a"})]
+    _, most = history.attempt_bounds([Rank("a", 0, 0, None, 9 * SECOND, True, [])], events, keep=False)
+    assert seconds <= most / SECOND < seconds + 0.5
+
+
 def restart_from_10_to_20():
     return History([Fault("restart", {"a"}, *(at * SECOND for at in (10, 10, 20, 21)))])
 
