@@ -110,6 +110,12 @@ pub struct Contents {
     /// How its newest save was recognised; unset if it has none. Set from cluster version 25.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub source: Option<SaveSource>,
+    /// For a workspace's snapshot, the [`crate::volume::Volume::image_id`] of its image.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub image_id: Option<u64>,
+    /// For a workspace's snapshot: the layer in its shard belongs to another image, and readers omit it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub omits_layer: bool,
 }
 
 /// How Holdfast knows that a save is complete.

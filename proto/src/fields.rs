@@ -15,10 +15,11 @@ use crate::billing::account::{Cause, Notice};
 use crate::billing::runtime::{RankReport, RunTime};
 use crate::check::CheckResult;
 use crate::checkpoint::{CheckpointSet, OutputHistory};
-use crate::customer::mail::{Contact, Mail, MailId};
+use crate::customer::mail::{Contact, Mail, MailId, MailTopic};
 use crate::customer::member::Membership;
 use crate::customer::payment::OnlinePayment;
 use crate::customer::sign_up::{Application, Storefront};
+use crate::failover::OnNodeLoss;
 use crate::fleet::{HealthPolicy, Maintenance, NodeHealth};
 use crate::gate::{GateChange, GateFailure, LeaseInput};
 use crate::host::{HostFeature, HostReport};
@@ -288,6 +289,8 @@ fields! {
     disks_until: Timestamp = version::RELEASE_0_4;
     /// Service: the limits of its API keys. The creation of a key: its own.
     key_limits: Vec<(TokenId, KeyLimits)> = version::RELEASE_0_4;
+    /// Lease: whether its workspace restarts or stops when the platform ends its processes.
+    on_node_loss: OnNodeLoss = version::RELEASE_0_4;
 }
 
 impl Fields {
@@ -328,7 +331,14 @@ impl Fields {
         let ssh = self.host.iter().flat_map(|host| &host.ssh);
         let disk = self.host.iter().filter(|host| host.disk_full || host.takes_backups);
         let deaths = self.host.iter().flat_map(|host| &host.died_handling);
+        let is_interruption = |mail: &&Mail| matches!(mail.topic, MailTopic::Interrupted { .. });
         versions
+            .chain(
+                self.mail
+                    .as_deref()
+                    .filter(is_interruption)
+                    .map(|_| version::RELEASE_0_4),
+            )
             .chain(deaths.map(|_| version::RELEASE_0_4))
             .chain(self.job.as_deref().map(Job::level))
             .chain(network.map(|_| version::TENANCY))

@@ -4,7 +4,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use crate::checkpoint::Shard;
+use crate::checkpoint::{Chunk, Shard};
 
 /// Maximum variants per catalog image.
 pub const VARIANTS_MAX: usize = 32;
@@ -30,6 +30,18 @@ pub struct Image {
     /// The catalog variant that was chosen.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub variant: Option<Variant>,
+}
+
+impl Image {
+    /// Identifies its content, whatever its name and wherever its archive is stored.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn digest(&self) -> (Option<&str>, Option<Chunk>) {
+        (
+            self.pinned.as_deref(),
+            self.archive.as_ref().map(|archive| archive.root),
+        )
+    }
 }
 
 /// One build of a catalog image.

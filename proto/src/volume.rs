@@ -15,6 +15,7 @@ use serde::{Deserialize, Serialize};
 
 pub use self::action::{NewSnapshot, SaveReport, VolumeAction, VolumeProblem, VolumeSource};
 pub use self::unpaid::{KEEP_UNPAID, Unpaid, UnpaidNotice, UnpaidStage};
+use crate::failover::Interruption;
 use crate::id::{Fence, LeaseId, Name, NodeId, ProjectId, TenantId};
 use crate::image::Image;
 use crate::json_archive::{self, archive_as_json};
@@ -38,6 +39,9 @@ pub const RECOVERED: &str = "recovered";
 
 /// Names a snapshot whose files are from different moments. It becomes current only if the tenant restores it.
 pub const INCONSISTENT: &str = "inconsistent";
+
+/// Names the last snapshot before a change of image. It is kept until the tenant deletes it.
+pub const OLD_IMAGE: &str = "old-image";
 
 /// The kind of a durable directory.
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
@@ -115,6 +119,35 @@ pub struct Volume {
     /// Set only in the event that removes it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub deleted: bool,
+    /// Set once it has been renamed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub renamed: Option<Renamed>,
+    /// The log index of the change to `image`; unset for the image that it was created with.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub image_id: Option<u64>,
+    /// The other images that its snapshots are layered on.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub other_images: Vec<OtherImage>,
+}
+
+/// The last change of a workspace's name.
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Renamed {
+    /// Its log index. Earlier leases and events that have the new name are about another workspace.
+    pub index: u64,
+    /// The name that it was created with, which its links keep.
+    pub first_name: Name,
+}
+
+/// An image that a workspace had.
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct OtherImage {
+    /// See [`Volume::image_id`].
+    pub id: Option<u64>,
+    /// Unset if it had none.
+    pub image: Option<Image>,
 }
 
 impl Volume {
@@ -122,6 +155,12 @@ impl Volume {
     #[must_use]
     pub fn id(&self) -> LeaseId {
         LeaseId::from_index(self.index)
+    }
+
+    /// The log index from which it has had its name.
+    #[must_use]
+    pub fn named_index(&self) -> u64 {
+        self.renamed.as_ref().map_or(self.index, |renamed| renamed.index)
     }
 }
 
@@ -205,6 +244,15 @@ pub struct VolumeStatus {
     /// The save failed because the files exceed a snapshot limit, which the tenant must fix.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub over_limit: bool,
+    /// When the node of that rollback was declared lost.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rollback_node_lost: Option<Timestamp>,
+    /// The [`Volume::image_id`] of each node's superseded working copy, where it is set.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub superseded_images: Vec<(NodeId, u64)>,
+    /// The last time that a workspace lost its processes, until its next start.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub interruption: Option<Interruption>,
 }
 
 /// The state of a volume's copy in a bucket.

@@ -13,6 +13,7 @@ use std::sync::{Arc, Mutex};
 use futures_util::future::BoxFuture;
 use holdfast_base::share::{Party, Pool, Share};
 use holdfast_executor::assignment::RunKey;
+use holdfast_executor::supervisor::setup::LAYER_DIR;
 use holdfast_proto::checkpoint::Chunk;
 use holdfast_proto::id::{LeaseId, TenantId};
 use holdfast_proto::volume::WorkingCopy;
@@ -24,7 +25,7 @@ use crate::bundle::Writer;
 use crate::engine::Engine;
 use crate::error::{Error, Result};
 use crate::lock;
-use crate::snapshot::{Snapshot, Written};
+use crate::snapshot::{Snapshot, Written, components};
 
 /// Holds the working copies, beside the runs. Each is named after its volume's log index.
 pub const VOLUMES_DIR: &str = "volumes";
@@ -259,10 +260,17 @@ impl Volumes {
             .shard(id)
             .filter(|shard| self.engine.context.state().is_stored(shard));
         let shard = shard.ok_or_else(|| Error::SnapshotLost(volume.name.to_string(), id))?;
-        self.engine
+        let mut snapshot = self
+            .engine
             .read_snapshot(lease, &volume.name.tenant, shard.clone())
-            .await
-            .map(Some)
+            .await?;
+        if volume.omits_layer(id) {
+            let own = Arc::get_mut(&mut snapshot).expect("a snapshot that was just opened is not shared");
+            // No hard link leads into the layer: the workload sees it as another file system.
+            own.rows
+                .retain(|row| components(&row.path).next() != Some(LAYER_DIR.as_bytes()));
+        }
+        Ok(Some(snapshot))
     }
 
     /// Waits for the final snapshots of a run whose processes have ended. False if one failed, which the log records.

@@ -80,9 +80,12 @@ impl<'a> Owner<'a> {
     /// Returns the owner of a workspace's links.
     #[must_use]
     pub fn of_workspace(state: &'a State, workspace: VolumeRef<'a>) -> Self {
+        let renamed = workspace.record.renamed.as_ref();
         Self {
             tenant: &workspace.name.tenant,
-            name: workspace.name.name.as_str(),
+            name: renamed
+                .map_or(&workspace.name.name, |renamed| &renamed.first_name)
+                .as_str(),
             index: workspace.record.index,
             is_workspace: true,
             lease: state.writer_of(workspace),

@@ -69,6 +69,7 @@ impl Scheduler {
         for lease in found.iter().filter_map(|id| state.leases.get(id)) {
             if lease.queue_key().is_some()
                 && state.failover_wait(lease, stamp).is_none()
+                && state.stops_with_node(lease).is_none()
                 && self.is_undecided(pass, lease.id())
                 && let Outcome::Placed(allocations) = self.plan(pass, state, lease, stamp)
             {

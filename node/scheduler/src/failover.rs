@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use holdfast_proto::command::Command;
 use holdfast_proto::failover::STANDBY;
-use holdfast_proto::lease::Plan;
+use holdfast_proto::lease::{EndReason, Plan};
 use holdfast_proto::setting::Setting;
 use holdfast_proto::time::Timestamp;
 use holdfast_storage::machine::State;
@@ -31,13 +31,14 @@ pub(crate) fn reason(state: &State, lease: &Lease, now: Timestamp) -> Option<Rea
         &state.nodes.get(&node)?.spec.label,
         Timestamp(until.0 - until.0 % 1_000),
     );
-    let text = format!("{label} is unreachable; failing over at {until} unless it returns");
+    let action = state.stops_with_node(lease).map_or("failing over", |_| "stopping");
+    let text = format!("{label} is unreachable; {action} at {until} unless it returns");
     Some(Reason::everywhere(text))
 }
 
 impl Scheduler {
-    /// Returns whether a lease is waiting for a lost node, and reserves standby capacity once failover is near. Never
-    /// preempts.
+    /// Returns whether a lease is waiting for a lost node or stops with it, and reserves standby capacity once failover
+    /// is near. Never preempts.
     pub(crate) fn stand_by(
         &mut self,
         now_ms: u64,
@@ -46,13 +47,14 @@ impl Scheduler {
         pass: &mut Pass,
         lease: &Lease,
     ) -> bool {
+        let stops = state.stops_with_node(lease).is_some();
         let Some((until, _)) = state.failover_wait(lease, stamp) else {
-            return false;
+            return stops;
         };
         let left = until.since(stamp);
         self.replan_at(now_ms + left.0);
         // A hold cannot be preempted, so it would give a spot lease more protection than running does.
-        if lease.precedence().plan == Plan::Spot {
+        if stops || lease.precedence().plan == Plan::Spot {
             return true;
         }
         if left > STANDBY {
@@ -66,10 +68,18 @@ impl Scheduler {
         true
     }
 
-    /// Proposes changes to each waiting lease's reason and standby nodes.
+    /// Proposes changes to each waiting lease's reason and standby nodes, and the stop of a workspace whose wait is over.
     pub(crate) fn report_waits(&self, stamp: Timestamp, state: &State, waiting: &[&Arc<Lease>]) -> Vec<Command> {
         let mut commands = Vec::new();
         for lease in waiting {
+            if state.stops_with_node(lease).is_some() && state.failover_wait(lease, stamp).is_none() {
+                commands.push(Command::EndLease {
+                    lease: lease.id(),
+                    reason: EndReason::Released,
+                    renewal: lease.renewal,
+                });
+                continue;
+            }
             let (id, reason) = (lease.id(), reason(state, lease, stamp).map(|reason| reason.to_string()));
             if let Some(reason) = reason.filter(|reason| lease.reason.as_ref() != Some(reason)) {
                 commands.push(Command::DeferPlacement { lease: id, reason });

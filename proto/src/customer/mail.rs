@@ -2,6 +2,7 @@
 
 use crate::billing::month::Month;
 use crate::billing::policy::Language;
+use crate::failover::Interruption;
 use crate::id::{Cursor, LeaseId, Name, TenantId};
 use crate::lease::EndReason;
 use crate::time::Timestamp;
@@ -84,6 +85,13 @@ named! {
         },
         /// An operator has approved the sign-up.
         Approved,
+        /// A workspace lost its processes, and has restarted or stopped.
+        Interrupted {
+            /// The workspace.
+            workspace: Name,
+            /// What happened.
+            interruption: Interruption,
+        },
     }
 
     /// A message to one recipient.

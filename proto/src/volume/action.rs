@@ -42,6 +42,15 @@ pub enum VolumeAction {
     ReportMirror(NodeId, String, Result<u64, String>),
     /// Records the nodes that hold the image archive after it was restored from a mirror.
     RestoreArchive(Shard),
+    /// Renames a workspace that no lease uses.
+    Rename(Name),
+    /// Gives a stopped workspace another image, without the files that were layered on the last one.
+    SetImage {
+        /// The pinned or uploaded image.
+        image: Image,
+        /// See [`super::Volume::request`].
+        request: String,
+    },
 }
 
 /// A snapshot of another volume of the same tenant.

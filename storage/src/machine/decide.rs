@@ -71,6 +71,7 @@ pub(super) fn decide(draft: &mut Draft, envelope: &Envelope) -> Result<(), Rejec
     route(draft, envelope, command, fields)?;
     fields::store(draft, command, fields);
     owner::store(draft, &envelope.principal, command);
+    volume::interruption::follow(draft, command);
     billing::write_off_rounding(draft);
     mail::queue(draft);
     Ok(())

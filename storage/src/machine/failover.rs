@@ -5,7 +5,7 @@
 //!
 //! `cluster.level` is the cluster version, and `books` is the billing state.
 
-use holdfast_proto::failover::WAIT_DEFAULT;
+use holdfast_proto::failover::{Interruption, InterruptionCause, OnNodeLoss, WAIT_DEFAULT};
 use holdfast_proto::id::{Epoch, LeaseId, NodeId};
 use holdfast_proto::lease::{Isolation, LeaseKind, LeaseStatus};
 use holdfast_proto::limits::{NODE_LOST_WAIT_MS, NODE_SILENCE_MS, NODE_TTL_MS};
@@ -58,6 +58,48 @@ impl State {
         };
         let first = lease.nodes().filter_map(deadline).min();
         first.filter(|(until, _)| now < *until)
+    }
+
+    /// Returns the lost node of a workspace that stops instead of failing over. One that has never run is placed again.
+    #[must_use]
+    pub fn stops_with_node(&self, lease: &Lease) -> Option<NodeId> {
+        let stops = lease.status == LeaseStatus::Migrating
+            && lease.expires.is_some()
+            && self.lease_fields(lease.id()).on_node_loss == Some(OnNodeLoss::Stop);
+        let members = &lease.placement.as_ref().filter(|_| stops)?.members;
+        Some(members.iter().find(|member| member.lost.is_some())?.allocation.node)
+    }
+
+    /// Returns the last restart of a workspace's lease, or the rollback with which that lease began. `restarted` is set.
+    #[must_use]
+    pub fn last_restart(&self, lease: LeaseId) -> Option<Interruption> {
+        let workspace = self.workspace_of(lease)?;
+        let status = Some(workspace.status).filter(|status| status.writer == Some(lease))?;
+        let rolled_back = status.rollback.map(|rollback| {
+            let (at, cause) = match status.rollback_node_lost {
+                Some(at) => (at, InterruptionCause::NodeLost),
+                None => (rollback.at, InterruptionCause::Reboot),
+            };
+            let mut restart = Interruption::new(at, rollback.node, cause);
+            (restart.files_from, restart.restarted) = (Some(rollback.files_from), Some(rollback.at));
+            restart
+        });
+        let restarted = status.interruption.clone().filter(|last| last.restarted.is_some());
+        restarted.or(rolled_back)
+    }
+
+    /// Says why a workspace lost its processes, such as `node gpu1 was lost`.
+    #[must_use]
+    pub fn describe_interruption(&self, interruption: &Interruption) -> String {
+        let found = self.nodes.get(&interruption.node);
+        let node = found.map_or_else(|| interruption.node.to_string(), |node| node.spec.label.to_string());
+        match &interruption.cause {
+            InterruptionCause::NodeLost => format!("node {node} was lost"),
+            InterruptionCause::Reboot => format!("node {node} rebooted or ended its processes"),
+            InterruptionCause::Evicted(reason) => format!("it had to leave node {node} ({reason})"),
+            InterruptionCause::Requested => format!("a migration from node {node} was requested"),
+            _ => "its main process failed".to_owned(),
+        }
     }
 
     /// Whether a failed exit is attributed to an interruption: it came during or shortly after a node or quorum outage

@@ -2,7 +2,7 @@
 
 pub(super) mod history;
 
-use holdfast_proto::checkpoint::{CheckpointSet, Shard, ShardedCheckpoint};
+use holdfast_proto::checkpoint::{CheckpointSet, Contents, Shard, ShardedCheckpoint};
 use holdfast_proto::fields::{Entity, Fields};
 use holdfast_proto::id::{LeaseId, NodeId, TenantId};
 use holdfast_proto::image::Image;
@@ -65,9 +65,35 @@ impl<'a> VolumeRef<'a> {
     /// Returns its image, with the current holders of an archive.
     #[must_use]
     pub fn image(self) -> Option<Image> {
-        let mut image = self.record.image.clone()?;
-        image.archive = self.files.uploads.first().cloned().or(image.archive);
+        self.image_of(None)
+    }
+
+    /// Returns the image of a snapshot, or the current one.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn image_of(self, snapshot: Option<u64>) -> Option<Image> {
+        let wanted = snapshot
+            .and_then(|id| self.contents(id))
+            .map(|contents| contents.image_id);
+        let other = self.record.other_images.iter().find(|other| Some(other.id) == wanted);
+        let mut image = other.map_or(&self.record.image, |other| &other.image).clone()?;
+        if let Some(archive) = &mut image.archive
+            && let Some(stored) = self.files.uploads.iter().find(|stored| stored.root == archive.root)
+        {
+            archive.clone_from(stored);
+        }
         Some(image)
+    }
+
+    /// Whether readers of a snapshot must leave out its layer, which was written on another image.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn omits_layer(self, snapshot: u64) -> bool {
+        self.contents(snapshot).is_some_and(|contents| contents.omits_layer)
+    }
+
+    pub(super) fn contents(self, snapshot: u64) -> Option<&'a Contents> {
+        self.snapshot(snapshot)?.contents.as_deref()
     }
 
     /// Returns the working copy that a node still has to save.
@@ -139,13 +165,13 @@ impl State {
         self.lease_fields(lease).mounts.as_deref().unwrap_or_default()
     }
 
-    /// Returns a lease's mounts with their volumes. Those of an ended lease may have been deleted since.
+    /// Returns a lease's mounts with their volumes. Those of an ended lease may have been deleted or renamed since.
     pub fn mounted_by(&self, lease: LeaseId) -> impl Iterator<Item = (&Mount, VolumeRef<'_>)> {
         self.mounts_of(lease).iter().filter_map(move |mount| {
             let volume = self
                 .volume(&mount.of(&self.leases.get(&lease)?.requested.tenant))
                 .ok()?;
-            (volume.record.index < lease.index).then_some((mount, volume))
+            (volume.record.named_index() < lease.index).then_some((mount, volume))
         })
     }
 

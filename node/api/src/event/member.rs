@@ -24,12 +24,12 @@ pub(super) async fn state_at(api: &Api, caller: &Caller, last: Option<Cursor>) -
 
 /// Narrows down the events that the member's tenant sees.
 pub(super) fn sees(caller: &Caller, state: &State, record: &EventRecord) -> bool {
-    // Earlier events under the same name are about a deleted volume or service, which may have been a colleague's.
+    // Earlier events under the same name are about a deleted or renamed volume or service, which may have been a colleague's.
     let sees_volume = |name: &VolumeName| {
         caller.sees_volume(state, name)
             && state
                 .volume(name)
-                .is_ok_and(|volume| volume.id().index <= record.cursor.index)
+                .is_ok_and(|volume| volume.record.named_index() <= record.cursor.index)
     };
     match &record.event {
         event if let Some(name) = event.service() => {

@@ -5,12 +5,15 @@ use holdfast_proto::billing::display::amount;
 use holdfast_proto::billing::month::Month;
 use holdfast_proto::billing::policy::Language;
 use holdfast_proto::customer::mail::{Contact, Mail, MailTopic};
+use holdfast_proto::failover::{Interruption, InterruptionCause};
 use holdfast_proto::gate::GateFailure;
 use holdfast_proto::id::{LeaseId, Name, TenantId};
 use holdfast_proto::lease::EndReason;
 use holdfast_proto::time::Timestamp;
 use holdfast_proto::volume::{UnpaidNotice, UnpaidStage, VolumeKind};
 use holdfast_storage::machine::State;
+
+use crate::volume::{age, node_name};
 
 /// Formats the text in a writer's language.
 macro_rules! localized {
@@ -68,6 +71,10 @@ impl<'a> Writer<'a> {
                 reason,
                 exit_code,
             } => self.ended(at, *lease, label.as_ref(), *reason, *exit_code),
+            MailTopic::Interrupted {
+                workspace,
+                interruption,
+            } => self.interrupted(workspace, interruption),
             MailTopic::Approved => (
                 localized!(self, "Your account is ready", "您的账户已开通"),
                 vec![
@@ -264,6 +271,63 @@ impl<'a> Writer<'a> {
                 localized!(self, "Logs and cost:", "日志与费用："),
                 &format!("leases/{lease}"),
             ),
+        ];
+        (subject, paragraphs)
+    }
+
+    fn interrupted(&self, name: &Name, interruption: &Interruption) -> Content {
+        let (time, node) = (self.time(interruption.at), node_name(self.state, interruption.node));
+        let cause = match (self.language, &interruption.cause) {
+            (Language::En, _) => self.state.describe_interruption(interruption),
+            (_, InterruptionCause::NodeLost) => format!("节点 {node} 失联"),
+            (_, InterruptionCause::Reboot) => format!("节点 {node} 重启或终止了其进程"),
+            (_, InterruptionCause::Evicted(reason)) => format!("必须迁出节点 {node}（{reason}）"),
+            (_, InterruptionCause::Requested) => format!("收到了迁出节点 {node} 的请求"),
+            _ => "其主进程运行失败".to_owned(),
+        };
+        let files = interruption
+            .files_from
+            .map(|from| (self.time(from), age(from, interruption.at)));
+        let files = match (files, interruption.stopped) {
+            (None, _) => localized!(self, "Its files were kept.", "其中的文件已保留。"),
+            (Some((from, age)), true) => localized!(
+                self,
+                "Its saved files are from {from}, {age} earlier. If the node returns before you start it, later changes are saved too.",
+                "已保存的文件为 {from} 的状态（中断前 {age}）。如果该节点在您启动工作空间之前恢复，此后的更改也会保存。"
+            ),
+            (Some((from, age)), false) => localized!(
+                self,
+                "Its files went back to {from}, {age} earlier. If the node returns with later changes, they become a recovered snapshot.",
+                "文件已回退到 {from} 的状态（中断前 {age}）。如果该节点恢复且保留了此后的更改，这些更改将保存为恢复快照。"
+            ),
+        };
+        let (subject, billing) = match interruption.stopped {
+            true => (
+                localized!(self, "Workspace {name} was stopped", "工作空间 {name} 已停止"),
+                localized!(
+                    self,
+                    "It was stopped, as you chose, and only its storage is billed.",
+                    "已按您的设置将其停止，目前仅收取存储费用。"
+                ),
+            ),
+            false => (
+                localized!(self, "Workspace {name} was restarted", "工作空间 {name} 已重启"),
+                localized!(
+                    self,
+                    "It runs again and is billed. Start your programs again, or stop it.",
+                    "工作空间已重新运行并继续计费。请重新启动您的程序，或停止该工作空间。"
+                ),
+            ),
+        };
+        let paragraphs = vec![
+            localized!(
+                self,
+                "The processes of workspace {name} ended at {time}, because {cause}.",
+                "工作空间 {name} 的进程已于 {time} 终止，原因：{cause}。"
+            ),
+            files,
+            billing,
+            self.link(localized!(self, "Console:", "控制台："), "workspaces"),
         ];
         (subject, paragraphs)
     }

@@ -9,7 +9,7 @@ use holdfast_proto::volume::{PERIODIC, VolumeName};
 pub fn is_periodic_save(event: &Event) -> bool {
     let Event::FieldsSet(set) = event else { return false };
     match (&set.fields.volume_status, &set.fields.checkpoints) {
-        (Some(status), _) => status.dirty.is_some() && status.failure.is_none(),
+        (Some(status), _) => set.fields.volume.is_none() && status.dirty.is_some() && status.failure.is_none(),
         (None, Some(files)) => {
             set.fields.snapshots_of.is_some() && files.list.last().is_some_and(|last| last.name == PERIODIC)
         }
@@ -19,7 +19,9 @@ pub fn is_periodic_save(event: &Event) -> bool {
 
 pub(super) fn describe(name: &VolumeName, fields: &Fields) -> String {
     let change = match (&fields.volume, &fields.volume_status, &fields.checkpoints) {
+        (Some(record), ..) if record.deleted && record.renamed.is_some() => "was renamed".to_owned(),
         (Some(record), ..) if record.deleted => "was deleted".to_owned(),
+        (Some(_), Some(_), _) => "has this name from now on".to_owned(),
         (Some(_), ..) => "was configured".to_owned(),
         (_, Some(status), _) => match (&status.failure, status.dirty, status.rollback) {
             (Some(why), ..) => format!("cannot be saved: {why}"),

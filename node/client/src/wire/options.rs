@@ -68,9 +68,12 @@ options! {
         /// failed if it has no retries left.
         stall_ms: u64 => stall_ms;
         /// How long the lease waits, with its workload paused, for an unreachable node before it fails over. The
-        /// default is 14,000 ms for a multi-node lease and 0 for a single-node lease. The maximum is 5 minutes, but
-        /// 14,000 ms for spot, and 0 for a service or with isolation `stop`.
+        /// default is 14,000 ms for a multi-node lease, 2 minutes for a workspace, and otherwise 0. The maximum is 5
+        /// minutes, but 14,000 ms for spot, and 0 for a service or with isolation `stop`.
         failover_after_ms: u64 => failover_after_ms;
+        /// Only for a workspace: whether it restarts, which is the default, or stops when its node is lost, reboots or
+        /// evicts it.
+        on_node_loss: holdfast_proto::failover::OnNodeLoss => on_node_loss;
         /// Charges nothing for its GPU time. Only an operator may set this, and the lease cannot be spot or be renewed.
         unbilled: bool => unbilled;
         /// Runs in a private copy of this workspace's current files, in its image.

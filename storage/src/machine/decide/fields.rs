@@ -61,6 +61,7 @@ const LEASE_FIELDS: &[&str] = &[
     "lease_inputs",
     "wait_for_quota",
     "failover_after_ms",
+    "on_node_loss",
 ];
 
 const TENANT_FIELDS: &[&str] = &["sandboxed", "storage_bytes_max", "fractions"];
@@ -173,6 +174,18 @@ fn check_plan(create: &CreateLease, fields: &Fields) -> Result<(), Rejection> {
 
 fn check_failover(draft: &Draft, create: &CreateLease, fields: &Fields) -> Result<(), Rejection> {
     super::failover::check_wait(create, Span(fields.failover_after_ms.unwrap_or(0)))?;
+    let is_workspace = fields
+        .mounts
+        .iter()
+        .flatten()
+        .any(|mount| mount.is_root() && mount.writable);
+    if fields.on_node_loss.is_some() && !is_workspace {
+        return Err(validate::out_of_range(
+            "on_node_loss",
+            "set",
+            "set only for a workspace",
+        ));
+    }
     validate::text("checkpoint_dir", fields.checkpoint_dir.as_deref().unwrap_or_default())?;
     validate::within("retries", fields.retries.unwrap_or(0), 0..=RETRIES_MAX)?;
     validate::within(

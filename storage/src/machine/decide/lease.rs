@@ -445,6 +445,13 @@ pub(super) fn extend(draft: &mut Draft, id: LeaseId, more: Span) -> Result<(), R
 fn end_when_due(draft: &mut Draft, id: LeaseId, reason: EndReason, renewal: u64) -> Result<(), Rejection> {
     let lease = draft.lease(id)?;
     check_not_ending(&lease)?;
+    if let Some(node) = draft
+        .state()
+        .stops_with_node(&lease)
+        .filter(|_| reason == EndReason::Released)
+    {
+        return super::volume::interruption::stop_after_wait(draft, &lease, node);
+    }
     if !matches!(reason, EndReason::Expired | EndReason::Capped | EndReason::NotStarted) {
         // The text omits `NotStarted`, but it is hashed and must not change: old logs have to replay identically.
         return Err(validate::out_of_range(

@@ -62,6 +62,19 @@ pub(super) fn to_administrators(draft: &mut Draft, tenant: &TenantId, topic: &Ma
     }
 }
 
+/// Queues a message about one workload for its owner.
+pub(super) fn to_owner(draft: &mut Draft, tenant: &TenantId, index: u64, topic: &MailTopic) {
+    let (state, mut batch) = (draft.state(), Batch::default());
+    if is_email_enabled(state) && has_room(state, tenant) {
+        batch.add(tenant, requester(state, tenant, state.owner_of(index)), topic);
+        batch.emit(draft);
+    }
+}
+
+fn has_room(state: &State, tenant: &TenantId) -> bool {
+    state.outbox_of(tenant).nth(OUTBOX_MAX - 1).is_none()
+}
+
 /// Queues the messages that this log entry's events trigger.
 pub(super) fn queue(draft: &mut Draft) {
     if is_email_enabled(draft.state()) {
@@ -134,9 +147,7 @@ impl Batch {
                 exit_code,
             } if let Some(ended) = state.leases.get(&lease) => {
                 let (tenant, label) = (&ended.requested.tenant, ended.requested.label.clone());
-                if state.lease_fields(lease).notify == Some(true)
-                    && state.outbox_of(tenant).nth(OUTBOX_MAX - 1).is_none()
-                {
+                if state.lease_fields(lease).notify == Some(true) && has_room(state, tenant) {
                     let topic = MailTopic::Ended {
                         lease,
                         label,

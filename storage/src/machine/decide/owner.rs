@@ -213,9 +213,11 @@ impl Member<'_> {
                     self.may_use(&Entity::Volume(VolumeName::new(self.tenant, source.kind, &source.name)))
                 }),
                 // A mirror and a later start run with the owner's credentials.
-                VolumeAction::SetMirror(_) | VolumeAction::SetRequest(_) | VolumeAction::Delete => {
-                    self.owns(&Entity::Volume(name.clone()))
-                }
+                VolumeAction::SetMirror(_)
+                | VolumeAction::SetRequest(_)
+                | VolumeAction::Delete
+                | VolumeAction::Rename(_)
+                | VolumeAction::SetImage { .. } => self.owns(&Entity::Volume(name.clone())),
                 _ => self.may_use(&Entity::Volume(name.clone())),
             },
             // A shared image replaces the registry's image of its name, also in administrators' workloads.

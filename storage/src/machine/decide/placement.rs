@@ -57,6 +57,9 @@ fn commit(draft: &mut Draft, id: LeaseId, epoch: Epoch, allocations: &[Allocatio
         let needed = "only a lease that waits, and of which one member's end is proven, is placed";
         return Err(wrong_state(&lease, needed));
     }
+    if draft.state().stops_with_node(&lease).is_some() {
+        return Err(wrong_state(&lease, "its workspace stops when its node is lost"));
+    }
     if let Some(cause) = draft.state().account_hold(&lease) {
         let tenant = lease.requested.tenant.clone();
         return Err(Rejection::AccountBlocked { tenant, cause });
@@ -91,6 +94,7 @@ fn commit(draft: &mut Draft, id: LeaseId, epoch: Epoch, allocations: &[Allocatio
         assign_master_port(draft, id, first.node);
         super::volume::mount::placed(draft, id, first.node);
     }
+    super::volume::interruption::failed_over(draft, &lease);
     assign_network(draft, &lease, allocations.len());
     forget_image_nodes(draft, id);
     super::failover::clear_standby(draft, id);

@@ -1,7 +1,10 @@
 //! Decides tenants' commands about volumes, workspaces and saved images.
 
+mod image;
+pub(super) mod interruption;
 mod mirror;
 pub(super) mod mount;
+mod rename;
 mod snapshot;
 pub(super) mod unpaid;
 
@@ -44,7 +47,8 @@ impl Change {
     }
 
     /// Emits an event for each part that differs.
-    fn emit(self, draft: &mut Draft) {
+    fn emit(mut self, draft: &mut Draft) {
+        self.drop_unused_images();
         let (id, [mut record, mut files, mut status]) = (self.record.id(), <[Fields; 3]>::default());
         record.volume = Some(Box::new(self.record));
         (files.checkpoints, files.snapshots_of) = (Some(Box::new(self.files)), Some(Box::new(self.name.clone())));
@@ -75,6 +79,11 @@ pub(super) fn decide(
             remove(draft, name);
             return Ok(());
         }
+        VolumeAction::Rename(to) => return rename::decide(draft, name, to),
+        VolumeAction::SetImage { image, request } => {
+            change.record.request = checked_request(request)?;
+            change.set_image(draft, volume, image)?;
+        }
         VolumeAction::SetRequest(request) => change.record.request = checked_request(request)?,
         VolumeAction::SetMirror(mirror) => {
             validate::text("mirror", mirror.as_deref().unwrap_or_default())?;
@@ -88,7 +97,11 @@ pub(super) fn decide(
         VolumeAction::ReportMirror(node, url, outcome) => {
             change.status.mirrored = Some(mirror::report(draft, volume, *node, url, outcome)?)
         }
-        VolumeAction::RestoreArchive(shard) => change.files.uploads = vec![mirror::archive(draft, volume, shard)?],
+        VolumeAction::RestoreArchive(shard) => {
+            let restored = mirror::archive(draft, volume, shard)?;
+            change.files.uploads.retain(|other| other.root != restored.root);
+            change.files.uploads.push(restored);
+        }
         VolumeAction::DeleteSnapshots(only) => {
             only.map_or(Ok(()), |id| check_unused_snapshot(state, volume, id))?;
             let snapshots_in_use = change.snapshots_in_use(state);
@@ -158,25 +171,24 @@ fn create(
     source: Option<&VolumeSource>,
 ) -> Result<(), Rejection> {
     check_name(draft, name)?;
+    let count = draft
+        .state()
+        .volumes()
+        .filter(|other| other.name.tenant == name.tenant)
+        .count();
+    validate::within(
+        "number of volumes, workspaces and saved images",
+        count + 1,
+        0..=VOLUMES_MAX,
+    )?;
     project.map_or(Ok(()), |project| validate::name(draft.level(), "project", project))?;
     let (state, mut record, mut status) = (draft.state(), Volume::default(), VolumeStatus::default());
     (record.index, record.created, record.project) = (draft.index(), draft.at(), project.cloned());
     (record.image, record.request, status.saved) = (image.cloned(), checked_request(request)?, draft.at());
     if let Some(image) = image {
-        validate::text("image", &image.name)?;
-        if name.kind == VolumeKind::Volume || source.is_some() || image.pinned.is_some() == image.archive.is_some() {
-            return Err(validate::out_of_range(
-                "image",
-                &image.name,
-                "pinned or uploaded, and absent for a volume or a copy",
-            ));
-        }
-        image
-            .archive
-            .iter()
-            .try_for_each(|shard| checkpoint::check_holders(draft, shard))?;
+        image::check(draft, image, name.kind != VolumeKind::Volume && source.is_none())?;
     }
-    let (mut copied, mut warning) = (None, None);
+    let (mut copied, mut warning, mut omits_layer) = (None, None, false);
     if let Some(source) = source {
         let original = state.volume(&VolumeName::new(&name.tenant, source.kind, &source.name))?;
         if (source.kind == VolumeKind::Volume) != (name.kind == VolumeKind::Volume) {
@@ -186,10 +198,11 @@ fn create(
                 "a volume only if the copy is one",
             ));
         }
-        record.image = original.image();
+        record.image = original.image_of(source.snapshot);
         if let Some(id) = source.snapshot.or(original.status.head) {
             copied = Some(stored_shard(state, original, id)?);
             warning = snapshot::warning_of(&original.files.list, id);
+            omits_layer = original.omits_layer(id);
         }
     }
     check_growth(
@@ -217,6 +230,7 @@ fn create(
             shared_bytes: 0,
         };
         change.add(draft, &copy, COPIED, draft.at());
+        change.annotate(draft.index(), |contents| contents.omits_layer = omits_layer);
     }
     change.emit(draft);
     Ok(())
@@ -233,23 +247,12 @@ fn check_name(draft: &Draft, name: &VolumeName) -> Result<(), Rejection> {
             "something other than a lease ID",
         ));
     }
-    let tenant_volumes = || {
-        draft
-            .state()
-            .volumes()
-            .filter(|volume| volume.name.tenant == name.tenant)
-    };
     let collides = |other: &VolumeName| {
-        other.name == name.name && (other.kind == VolumeKind::Image) == (name.kind == VolumeKind::Image)
+        (&other.tenant, &other.name) == (&name.tenant, &name.name)
+            && (other.kind == VolumeKind::Image) == (name.kind == VolumeKind::Image)
     };
-    match tenant_volumes().find(|volume| collides(volume.name)) {
-        Some(existing) => Err(existing.conflict(VolumeProblem::Exists)),
-        None => validate::within(
-            "number of volumes, workspaces and saved images",
-            tenant_volumes().count() + 1,
-            0..=VOLUMES_MAX,
-        ),
-    }
+    let existing = draft.state().volumes().find(|volume| collides(volume.name));
+    existing.map_or(Ok(()), |existing| Err(existing.conflict(VolumeProblem::Exists)))
 }
 
 /// Returns the files of a snapshot that a node still has.

@@ -272,7 +272,19 @@ impl Rewind {
                 .rollback
                 .iter_mut()
                 .flat_map(|last| [&mut last.at, &mut last.files_from]);
-            self.clamp(rollback.chain([&mut status.saved]));
+            self.clamp(
+                rollback
+                    .chain([&mut status.saved])
+                    .chain(&mut status.rollback_node_lost),
+            );
+            if let Some(last) = &mut status.interruption {
+                self.clamp(
+                    last.files_from
+                        .iter_mut()
+                        .chain(&mut last.restarted)
+                        .chain([&mut last.at]),
+                );
+            }
             // The jump may have caused the debt. If it remains, the next review starts a whole new countdown.
             status.unpaid = None;
         }

@@ -58,6 +58,10 @@ fn apply_current_tariff(state: &mut State, id: LeaseId, at: Timestamp) {
     let item = Item::of_volume(volume.name, volume.record, state.currency(tariff).to_owned());
     let has_price = state.current_policy().storage_micros_per_gb_month > 0;
     let stores = &mut state.books.stores;
+    // A renamed workspace keeps its meter.
+    if let Some(store) = stores.get_mut(&id).filter(|store| store.item.label != item.label) {
+        Arc::make_mut(store).item.label.clone_from(&item.label);
+    }
     match stores.get_mut(&id) {
         Some(store) if has_price && store.item == item => Arc::make_mut(store).tariff = tariff,
         _ if is_billed => drop(stores.insert(id, Arc::new(Store::new(item, tariff, at)))),

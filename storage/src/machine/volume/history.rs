@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 
 use holdfast_proto::checkpoint::ShardedCheckpoint;
 use holdfast_proto::time::Timestamp;
-use holdfast_proto::volume::{FINAL, INCONSISTENT, PERIODIC, RECOVERED};
+use holdfast_proto::volume::{FINAL, INCONSISTENT, OLD_IMAGE, PERIODIC, RECOVERED};
 
 /// Snapshots that each rule of [`retained`] keeps.
 const KEPT_PER_RULE: usize = 3;
@@ -60,7 +60,7 @@ pub(in crate::machine) fn retained(list: &[ShardedCheckpoint]) -> BTreeSet<u64> 
 }
 
 /// Returns the snapshots to keep: the recent ones, the last of each earlier hour and day with changes, and the newest of
-/// the stops, the recovered ones and the inconsistent ones.
+/// the stops, the recovered ones and the inconsistent ones. The last one on each earlier image stays too.
 ///
 /// Age counts up to the newest periodic snapshot, so that no stop or upload evicts one that a user has just seen listed.
 pub(in crate::machine) fn retained_by_age(list: &[ShardedCheckpoint], now: Timestamp) -> BTreeSet<u64> {
@@ -83,7 +83,7 @@ pub(in crate::machine) fn retained_by_age(list: &[ShardedCheckpoint], now: Times
     });
     let by_name = [(FINAL, KEPT_PER_RULE), (RECOVERED, KEPT_PER_RULE), (INCONSISTENT, 1)];
     let by_name = by_name.into_iter().flat_map(|(name, count)| named(name).take(count));
-    let kept = recent.into_iter().chain(by_age).chain(by_name);
+    let kept = recent.into_iter().chain(by_age).chain(by_name).chain(named(OLD_IMAGE));
     kept.map(|snapshot| snapshot.id).collect()
 }
 

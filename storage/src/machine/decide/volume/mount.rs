@@ -92,8 +92,8 @@ fn check_target<'a>(
 }
 
 fn check_root(volume: VolumeRef<'_>, mount: &Mount, create: &CreateLease, job: &Job) -> Result<(), Rejection> {
-    let digest = |image: &Image| (image.pinned.clone(), image.archive.as_ref().map(|archive| archive.root));
-    let is_own_image = job.image.as_ref().map(digest) == volume.record.image.as_ref().map(digest);
+    let own = volume.image_of(volume.snapshot_for(mount));
+    let is_own_image = job.image.as_ref().map(Image::digest) == own.as_ref().map(Image::digest);
     require(is_own_image, volume, "used with another image", "used with its own")?;
     require(
         mount.target.is_empty() && create.workload.folder.is_none(),
@@ -174,7 +174,7 @@ fn change_writable_volumes(draft: &mut Draft, lease: LeaseId, update: impl Fn(&D
 pub(in crate::machine::decide) fn requested(draft: &mut Draft, lease: LeaseId) {
     change_writable_volumes(draft, lease, |_, Change { status, .. }| {
         (status.writer, status.rollback, status.bytes_max) = (Some(lease), None, None);
-        status.preempted = None;
+        (status.preempted, status.interruption) = (None, None);
     });
 }
 
@@ -205,4 +205,5 @@ pub(in crate::machine::decide) fn accepted(draft: &mut Draft, lease: LeaseId, no
         status.superseded.retain(|copy| copy.node != node);
         status.clean_on = None;
     });
+    super::interruption::restarted(draft, lease);
 }

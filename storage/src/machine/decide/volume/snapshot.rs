@@ -49,6 +49,7 @@ impl Change {
         (contents.total_bytes, contents.shared_bytes, contents.parent) =
             (bytes, new.shared_bytes.min(bytes), new.parent);
         contents.added_bytes = vec![bytes - contents.shared_bytes];
+        contents.image_id = self.record.image_id;
         contents.warning = self
             .status
             .warning
@@ -73,10 +74,18 @@ impl Change {
         history::prune(&mut self.files.list, |id| kept.contains(&id));
     }
 
-    /// Makes snapshot `id` current. No node has a matching working copy.
+    pub(super) fn annotate(&mut self, id: u64, change: impl FnOnce(&mut Contents)) {
+        let found = self.files.list.iter_mut().find(|snapshot| snapshot.id == id);
+        if let Some(contents) = found.and_then(|snapshot| snapshot.contents.as_mut()) {
+            change(contents);
+        }
+    }
+
+    /// Makes snapshot `id` current, with its image. No node has a matching working copy.
     pub(super) fn replace_head(&mut self, draft: &Draft, id: u64) {
         assert!(self.status.dirty.is_none(), "{} would have two writers", self.name);
         self.mark_final();
+        self.use_image_of(id);
         let status = &mut self.status;
         (status.head, status.saved, status.saved_index) = (Some(id), draft.at(), draft.index());
         (status.clean_on, status.warning) = (None, warning_of(&self.files.list, id));
@@ -102,6 +111,17 @@ impl Change {
         let status = &mut self.status;
         let Some(copy) = status.dirty.take() else { return };
         status.superseded.push(copy);
+        status
+            .superseded_images
+            .extend(self.record.image_id.map(|id| (copy.node, id)));
+        let node = draft
+            .state()
+            .nodes
+            .get(&copy.node)
+            .filter(|_| draft.level() >= RELEASE_0_4);
+        status.rollback_node_lost = node
+            .filter(|node| node.status == NodeStatus::Lost)
+            .map(|node| node.since);
         status
             .superseded
             .retain(|copy| draft.state().status_of(copy.node) != NodeStatus::Removed);
@@ -179,6 +199,14 @@ pub(super) fn report(
             }
             if let Some(new) = snapshot {
                 change.add(draft, new, name, taken);
+            }
+            if !is_current {
+                let image = volume
+                    .status
+                    .superseded_images
+                    .iter()
+                    .find(|(node, _)| *node == copy.node);
+                change.annotate(draft.index(), |contents| contents.image_id = image.map(|(_, id)| *id));
             }
             if is_current && *is_final {
                 (change.status.dirty, change.status.clean_on) = (None, Some(copy.node));
