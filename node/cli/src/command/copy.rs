@@ -1,5 +1,6 @@
 //! `holdfast cp`: files from or to a lease, a volume or a workspace, as tar streams.
 
+mod source;
 mod stored;
 mod tasks;
 
@@ -8,7 +9,7 @@ use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf, is_separator};
 
 use clap::Args;
-use holdfast_base::tree::{Dir, local_path, top_name};
+use holdfast_base::tree::{Dir, local_path, normal, top_name};
 use holdfast_client::wire::job::{Control, CopyReport};
 use holdfast_client::wire::lease::LeaseView;
 use holdfast_client::wire::workspace::{VolumeState, VolumeView};
@@ -19,6 +20,7 @@ use serde_json::json;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
+use self::source::Source;
 use self::stored::StoredVolume;
 use super::error::{CliError, code};
 use super::exec::{connect, pump, relay};
@@ -32,19 +34,23 @@ use super::{array, render};
 
 #[doc(hidden)]
 pub const HELP: &str = "\
-One side is LEASE:PATH, relative to the workload's working directory. Directories are copied with all their contents, and \
+One side, or both, is LEASE:PATH, relative to the workload's working directory. Directories are copied with all their contents, and \
 symlinks as symlinks. A destination that is a directory, or ends in /, gets the source inside it; SOURCE/. copies only \
 the contents. Files can be fetched for 24 hours after the lease ends, and those named by --output for 7 days.
 
 NAME:PATH also reaches a volume or a stopped workspace, unless an active lease has that name; your own come before colleagues', and @NAME:PATH never means a lease. \
 A copy to one of them takes effect completely or not at all.
 
+Between two of them, the files stream through this machine without touching its disk, and --rank, --snapshot and --task \
+select the source. Wildcards in a remote path are not expanded.
+
 From an array, each task's PATH becomes DESTINATION/INDEX. If any is missing, the rest is copied and the exit code is 69.
 
 Examples:
   holdfast cp lease-12:out/model.pt .
   holdfast cp config.yaml lease-12:
-  holdfast cp ./imagenet data:";
+  holdfast cp ./imagenet data:
+  holdfast cp train:out dev:results";
 
 /// Progress is shown at every 64 MiB.
 const PROGRESS_SHIFT: u32 = 26;
@@ -54,7 +60,7 @@ const NAMED_MAX: usize = 10;
 const TRAILER_BYTES_MAX: u64 = 32 << 20;
 
 /// Arguments of `holdfast cp`.
-#[derive(Debug, Args)]
+#[derive(Debug, Clone, Args)]
 pub struct CopyArgs {
     /// A local path or NAME:PATH, for a lease, a volume or a workspace.
     source: String,
@@ -124,7 +130,7 @@ impl CopyArgs {
         if is_snapshot && self.rank.is_some() {
             return Err(CliError::Usage("--rank applies only to a lease".to_owned()));
         }
-        let found = if is_snapshot || self.tenant.is_some() {
+        let found = if is_snapshot || (self.tenant.is_some() && name.parse::<LeaseId>().is_err()) {
             let name = name.trim_start_matches('@');
             let unknown = || {
                 CliError::LeaseUnknown(format!(
@@ -229,16 +235,14 @@ pub(super) async fn copy(args: CopyArgs, client: &Client, console: &mut Console<
             (None, Some(_)) if snapshot.is_some() => {
                 Err(CliError::Usage("--snapshot applies only to a download".to_owned()))
             }
-            (None, Some((name, path))) => match (args.find(name, client).await?, Source::open(source, &path)?) {
-                (Remote::Lease(lease), source) => upload(source, lease, rank.unwrap_or(0), client, console).await,
-                (Remote::Array(_), _) => Err(CliError::Usage(format!(
-                    "{name} is an array; select a task with --task"
-                ))),
-                (Remote::Stored(stored), source) => stored.upload(source, client, console).await,
+            (None, Some((name, path))) => {
+                let to = args.find(name, client).await?;
+                let source = Source::local(source, &path)?;
+                send(source, (name, to), rank.unwrap_or(0), client, console).await
             }
-            .map(|()| None),
-            _ => Err(CliError::Usage(
-                "exactly one side must be LEASE:PATH or VOLUME:PATH, such as lease-12:out/model.pt".to_owned(),
+            (Some(from), Some(to)) => between(&args, from, to, client, console).await,
+            (None, None) => Err(CliError::Usage(
+                "at least one side must be LEASE:PATH or VOLUME:PATH, such as lease-12:out/model.pt".to_owned(),
             )),
         }
     };
@@ -398,46 +402,72 @@ async fn unpack(
     }
 }
 
-/// A local file or directory to upload.
-struct Source {
-    parent: Dir,
-    name: PathBuf,
-    /// The top-level name in the archive.
-    top: PathBuf,
-    destination: String,
+/// Streams a download into an upload. Only `--tenant` applies to the destination too.
+async fn between(
+    args: &CopyArgs,
+    (from_name, from_path): (&str, String),
+    (to_name, to_path): (&str, String),
+    client: &Client,
+    console: &mut Console<'_>,
+) -> Result<Option<CopyReport>, CliError> {
+    let to_args = CopyArgs {
+        rank: None,
+        snapshot: None,
+        task: None,
+        ..args.clone()
+    };
+    let (from, to) = (
+        args.find(from_name, client).await?,
+        to_args.find(to_name, client).await?,
+    );
+    let url = match from {
+        // A snapshot does not change while it is read, but a lease's copy would be copied again.
+        Remote::Lease(lease)
+            if matches!(to, Remote::Lease(other) if other == lease)
+                && in_workspace(to_path.as_ref()).starts_with(in_workspace(from_path.as_ref())) =>
+        {
+            return Err(CliError::Usage(format!("cannot copy {} into itself", args.source)));
+        }
+        Remote::Lease(lease) => files_url(lease, args.rank, &from_path),
+        Remote::Array(_) => {
+            return Err(CliError::Usage(format!(
+                "{from_name} is an array; select a task with --task"
+            )));
+        }
+        Remote::Stored(stored) => {
+            let (url, warnings) = stored.files_url(&from_path, args.snapshot, client, console).await?;
+            warnings
+                .iter()
+                .for_each(|warning| console.note(&format!("warning: {warning}")));
+            url
+        }
+    };
+    let source = Source::remote(console.client()?, url, &from_path, &to_path);
+    send(source, (to_name, to), 0, client, console).await
 }
 
-impl Source {
-    fn open(local: &str, path: &str) -> Result<Self, CliError> {
-        let source = Path::new(local).canonicalize().map_err(CliError::at(local.as_ref()))?;
-        let (top, destination) = match is_contents(local) {
-            true => (Path::new("."), format!("{path}/")),
-            false => (
-                Path::new(local).file_name().map_or(top_name(&source), Path::new),
-                path.to_owned(),
-            ),
-        };
-        let parent = Dir::open(source.parent().unwrap_or(&source), None).map_err(CliError::Io)?;
-        Ok(Self {
-            parent,
-            name: source.file_name().unwrap_or_default().into(),
-            top: top.to_owned(),
-            destination,
-        })
-    }
-
-    fn pack(&self, out: impl Write) -> io::Result<()> {
-        self.parent.pack(&self.name, &self.top, out)
-    }
+/// Returns the absolute form of a path that is relative to `/workspace`.
+fn in_workspace(path: &Path) -> PathBuf {
+    normal(&Path::new("/workspace").join(path.strip_prefix("~").unwrap_or(path)))
 }
 
-async fn upload(
+/// Uploads a source, and returns what a remote one lacks.
+async fn send(
     source: Source,
-    lease: LeaseId,
+    (name, to): (&str, Remote),
     rank: u32,
     client: &Client,
     console: &mut Console<'_>,
-) -> Result<(), CliError> {
+) -> Result<Option<CopyReport>, CliError> {
+    let lease = match to {
+        Remote::Lease(lease) => lease,
+        Remote::Array(_) => {
+            return Err(CliError::Usage(format!(
+                "{name} is an array; select a task with --task"
+            )));
+        }
+        Remote::Stored(stored) => return stored.upload(source, client, console).await,
+    };
     let connection = connect(client, lease, rank, Control::Put(source.destination.clone()), |text| {
         console.note(text)
     })
@@ -449,9 +479,12 @@ async fn upload(
 }
 
 /// Returns the root cause of a failed upload. A failure of either packing or sending fails the other.
-async fn first_error(packing: JoinHandle<io::Result<()>>, sent: Result<u8, CliError>) -> Result<(), CliError> {
-    match packing.await.unwrap_or_else(|error| Err(error.into())) {
-        Err(error) if error.kind() != io::ErrorKind::BrokenPipe => Err(CliError::Io(error)),
-        _ => sent.map(drop),
+async fn first_error(
+    packing: JoinHandle<Result<Option<CopyReport>, CliError>>,
+    sent: Result<u8, CliError>,
+) -> Result<Option<CopyReport>, CliError> {
+    match packing.await.unwrap_or_else(|error| Err(CliError::Io(error.into()))) {
+        Err(CliError::Io(error)) if error.kind() == io::ErrorKind::BrokenPipe => sent.map(|_| None),
+        packed => packed.and_then(|report| sent.map(|_| report)),
     }
 }

@@ -7,16 +7,15 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
 use bytes::Bytes;
-use holdfast_base::tree::normal;
 use holdfast_client::wire::cluster::Applied;
-use holdfast_client::wire::job::{Control, Frame};
+use holdfast_client::wire::job::{Control, CopyReport, Frame};
 use holdfast_client::wire::workspace::VolumeView;
 use holdfast_client::{Client, segment};
 use holdfast_proto::volume::VolumeKind;
 use reqwest::Method;
 use tokio::sync::mpsc;
 
-use super::{Source, receive};
+use super::{Source, in_workspace, receive};
 use crate::command::error::CliError;
 use crate::command::exec::relay;
 use crate::command::render;
@@ -56,31 +55,6 @@ impl Write for Frames {
     }
 }
 
-/// Returns the bytes to send and the bytes to store. The second excludes sparse holes and counts hard-linked files
-/// once.
-fn measure(source: &Source) -> io::Result<(u64, u64)> {
-    let (mut sent, mut stored) = (0, 0);
-    #[cfg(unix)]
-    let mut linked = std::collections::BTreeSet::new();
-    source.parent.walk(&source.name, &source.top, &mut |_, file| {
-        let Some(file) = file.map(|file| file.metadata()).transpose()? else {
-            return Ok(());
-        };
-        sent += file.len();
-        cfg_select! {
-            unix => {
-                use std::os::unix::fs::MetadataExt;
-                if file.nlink() == 1 || linked.insert((file.dev(), file.ino())) {
-                    stored += file.len().min(file.blocks() * 512);
-                }
-            }
-            _ => { stored += file.len(); }
-        }
-        Ok(())
-    })?;
-    Ok((sent, stored))
-}
-
 impl StoredVolume {
     pub(super) async fn find(target: Target, client: &Client) -> Result<Option<Self>, CliError> {
         for kind in [VolumeKind::Volume, VolumeKind::Workspace] {
@@ -95,7 +69,7 @@ impl StoredVolume {
     /// Fails if a mounted volume hides `path` while the workspace runs. Returns a warning for each volume mounted below
     /// `path`.
     fn check_mounts(&self, path: &Path) -> Result<Vec<String>, CliError> {
-        let path = normal(&Path::new("/workspace").join(path.strip_prefix("~").unwrap_or(path)));
+        let path = in_workspace(path);
         let mut warnings = Vec::new();
         for (source, target) in crate::command::workspace::volumes(&self.view) {
             let text = format!(
@@ -110,16 +84,15 @@ impl StoredVolume {
         Ok(warnings)
     }
 
-    /// Returns warnings about data that is missing from the copy.
-    pub(super) async fn download(
+    /// Returns the URL of a path's archive, and warnings about data that is missing from it.
+    pub(super) async fn files_url(
         &self,
         path: &str,
         snapshot: Option<u64>,
-        local: &str,
         client: &Client,
         console: &mut Console<'_>,
-    ) -> Result<Vec<String>, CliError> {
-        let (Self { target, view }, mut query) = (self, format!("hard_links=true&path={}", segment(path)));
+    ) -> Result<(String, Vec<String>), CliError> {
+        let (Self { target, view }, mut query) = (self, format!("path={}", segment(path)));
         let mounts = self.check_mounts(path.as_ref())?;
         query.extend(snapshot.map(|id| format!("&snapshot={id}")));
         let mut warnings = if snapshot.is_none() {
@@ -138,10 +111,25 @@ impl StoredVolume {
             saved?;
             warnings = target.view(view.kind, client).await?.warnings;
         }
-        let report = receive(&target.query(view.kind, "/files", &query), path, local, client, console).await?;
+        // A recovered snapshot takes nothing from this copy.
+        warnings.retain(|warning| view.recovered.iter().all(|id| *warning != view.recovery_advice(*id)));
+        Ok((target.query(view.kind, "/files", &query), [warnings, mounts].concat()))
+    }
+
+    /// Returns warnings about data that is missing from the copy.
+    pub(super) async fn download(
+        &self,
+        path: &str,
+        snapshot: Option<u64>,
+        local: &str,
+        client: &Client,
+        console: &mut Console<'_>,
+    ) -> Result<Vec<String>, CliError> {
+        let (url, warnings) = self.files_url(path, snapshot, client, console).await?;
+        let report = receive(&format!("{url}&hard_links=true"), path, local, client, console).await?;
         let report = report.unwrap_or_default();
         super::require_complete(&report)?;
-        Ok([warnings, mounts, report.missing].concat())
+        Ok([warnings, report.missing].concat())
     }
 
     pub(super) async fn upload(
@@ -149,29 +137,36 @@ impl StoredVolume {
         source: Source,
         client: &Client,
         console: &mut Console<'_>,
-    ) -> Result<(), CliError> {
+    ) -> Result<Option<CopyReport>, CliError> {
         for warning in self.check_mounts(&Path::new(&source.destination).join(&source.top))? {
             console.note(&format!("warning: {warning}"));
         }
-        let measured = tokio::task::spawn_blocking(move || measure(&source).map(|sizes| (sizes, source))).await;
-        let ((total_bytes, bytes), source) = measured
+        let measured = tokio::task::spawn_blocking(move || source.measure().map(|sizes| (sizes, source))).await;
+        let (sizes, source) = measured
             .unwrap_or_else(|error| Err(error.into()))
             .map_err(CliError::Io)?;
+        let bytes = sizes.map_or(0, |(_, stored)| stored);
         let connection = client
             .websocket(&self.target.query(self.view.kind, "/import", &format!("bytes={bytes}")))
             .await?;
         let ((to, input), sent) = (mpsc::channel(4), Arc::new(AtomicU64::new(0)));
         let mut frames = Frames(to, sent.clone());
         let packing = tokio::task::spawn_blocking(move || {
-            frames.send(Frame::Control(Control::Put(source.destination.clone())))?;
+            frames
+                .send(Frame::Control(Control::Put(source.destination.clone())))
+                .map_err(CliError::Io)?;
             let packed = source.pack(BufWriter::with_capacity(FRAME_BYTES, &mut frames));
             // An archive truncated between two files looks complete, so the node commits only after this message.
             let confirmed = frames.send(Frame::Control(Control::Exit(packed.is_err().into())));
-            packed.and(confirmed)
+            packed.and_then(|report| confirmed.map(|()| report).map_err(CliError::Io))
         });
         let progress = async {
             loop {
                 tokio::time::sleep(PROGRESS_INTERVAL).await;
+                let Some((total_bytes, _)) = sizes else {
+                    console.progress(&format!("Copied {}", render::size(sent.load(Relaxed))), 0, 1);
+                    continue;
+                };
                 let done = sent.load(Relaxed).min(total_bytes);
                 let verb = if done < total_bytes { "Uploading" } else { "Replicating" };
                 // The total is one too high, so that the bar stays visible during replication.
