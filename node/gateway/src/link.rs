@@ -218,7 +218,11 @@ async fn dial(context: &Context, target: &Target) -> Result<TcpStream, Page> {
         let _ = stream.set_nodelay(true);
         stream.set_nonblocking(true).and_then(|()| TcpStream::from_std(stream))
     });
-    connected.map_err(|_| Page::Starting)
+    connected.map_err(|error| match error.kind() {
+        // The port's template has failed.
+        std::io::ErrorKind::ConnectionAborted => Page::Crashing,
+        _ => Page::Starting,
+    })
 }
 
 /// Asks the lease's node for a connection to the port. `None` if that node does not respond.

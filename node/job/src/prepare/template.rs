@@ -50,11 +50,8 @@ impl RunRequirements {
                 .is_ok()
         });
         let is_private = plan.as_ref().is_some_and(|plan| plan.network.is_private());
-        let sockets = if is_private {
-            PathBuf::new()
-        } else {
-            self.create_sockets_dir(plan)?
-        };
+        let directory = self.create_sockets_dir(plan, is_private)?;
+        let sockets = if is_private { Path::new("") } else { &directory };
         for (name, template) in self.templates() {
             if !has_shell || !(is_private || template.socket) {
                 let needed = if has_shell { "a private network" } else { SHELL };
@@ -62,7 +59,18 @@ impl RunRequirements {
                 continue;
             }
             let (port, sockets) = (template.port.to_string(), sockets.to_string_lossy());
-            let own = [name.as_str(), &port, &sockets, &template.setup, &template.command];
+            let failed = directory
+                .join(format!("{}.failed", template.port))
+                .display()
+                .to_string();
+            let own = [
+                name.as_str(),
+                &port,
+                &sockets,
+                &template.setup,
+                &template.command,
+                &failed,
+            ];
             argv.extend(
                 [SHELL, "-c", LAUNCH, "holdfast", SUPERVISE]
                     .into_iter()
@@ -73,12 +81,12 @@ impl RunRequirements {
         Ok(argv)
     }
 
-    /// Creates the socket directory and returns its path as the workload sees it.
-    fn create_sockets_dir(&self, plan: Option<&mut Plan>) -> io::Result<PathBuf> {
+    /// Creates the directory for sockets and failure markers, and returns its path as the workload sees it.
+    fn create_sockets_dir(&self, plan: Option<&mut Plan>, is_private: bool) -> io::Result<PathBuf> {
         let (run, path) = (&self.request.folder, self.request.folder.join(SOCKETS_DIR));
         Dir::open(run, plan.as_deref().and_then(Plan::owner))?.create(SOCKETS_DIR.as_ref())?;
         fs::set_permissions(&path, PermissionsExt::from_mode(0o700))?;
-        for (_, template) in self.templates() {
+        for (_, template) in self.templates().filter(|_| !is_private) {
             fs::write(socket_marker(run, template.port), "")?;
         }
         let Some(plan) = plan else { return Ok(path) };

@@ -26,6 +26,7 @@ pub enum Page {
     Busy,
     Failed,
     Disconnected,
+    Crashing,
 }
 
 impl Page {
@@ -42,6 +43,7 @@ impl Page {
             Self::Ended => (410, None, "This lease has ended", "Its link ended with it."),
             Self::Waiting => (503, Some(2), "Waiting for a node", "The workload is queued, starting or moving. See <code>holdfast why NAME</code>."),
             Self::Starting => (503, Some(2), "Still starting", "Nothing listens on this port yet. A first start may take minutes to install the program. See its logs in the console, or with <code>holdfast logs</code>."),
+            Self::Crashing => (503, Some(10), "The program failed to start", "Its installation failed or it exited, and it is being retried. Its logs say why: see them in the console, or with <code>holdfast logs</code>."),
             Self::Busy => (429, Some(5), "Too many connections", "This tenant's links have reached their limit of open requests."),
             Self::Failed => (502, None, "No response", "The program closed the connection, or does not speak plain HTTP. See its logs in the console, or with <code>holdfast logs</code>."),
             Self::Disconnected => (503, Some(2), "Still starting, or stopped", "The port does not respond. The terminal of <code>holdfast open</code> says why."),

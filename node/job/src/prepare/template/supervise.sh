@@ -1,7 +1,7 @@
 # shellcheck shell=sh
 # Sets up a template's program, runs it and restarts it when it exits.
-_name=$HOLDFAST_TEMPLATE _setup=$HOLDFAST_SETUP _command=$HOLDFAST_COMMAND _pause=1
-unset HOLDFAST_SUPERVISOR HOLDFAST_TEMPLATE HOLDFAST_SETUP HOLDFAST_COMMAND
+_name=$HOLDFAST_TEMPLATE _setup=$HOLDFAST_SETUP _command=$HOLDFAST_COMMAND _failed=$HOLDFAST_FAILED _pause=1
+unset HOLDFAST_SUPERVISOR HOLDFAST_TEMPLATE HOLDFAST_SETUP HOLDFAST_COMMAND HOLDFAST_FAILED
 # Outside a container, an ordinary lease has the home of the node's user, where nothing may be installed.
 [ -d /holdfast/bin ] || export HOME="$PWD"
 export PATH="$PATH:$HOME/.local/bin"
@@ -59,6 +59,8 @@ while :; do
         [ $(($(date +%s) - _began)) -lt 60 ] || _pause=1
     fi
     echo "holdfast: the $_step of template $_name exited with $_status; restarting in ${_pause}s"
+    # While its port is closed, its link now reports a failure instead of a slow start.
+    true >"$_failed"
     sleep $_pause || exit
     _pause=$((_pause < 128 ? _pause * 2 : 300))
 done
