@@ -128,7 +128,7 @@ pub(crate) async fn admit_in(
     };
     let mut pinned = PinnedImage::default();
     if let Some(root) = fields.mounts.iter().flatten().find(|mount| mount.is_root()) {
-        pinned.require_cuda = Defaults::of(volume::find(state, &root.of(tenant))?.record).require_cuda;
+        pinned.require_cuda = Defaults::of(volume::find(state, &root.of(tenant))?.record).require_cuda_of(&image);
     } else if image.archive.is_some() {
         (image.pinned, image.architectures, image.variant) = (None, Vec::new(), None);
     } else {

@@ -87,6 +87,7 @@ fn workspace_routes() -> Vec<Route> {
         route::<lifecycle::__path_create, _, _>(AuthPolicy::Leases, lifecycle::create),
         route::<lifecycle::__path_start, _, _>(AuthPolicy::Leases, lifecycle::start),
         route::<lifecycle::__path_stop, _, _>(AuthPolicy::Leases, lifecycle::stop),
+        route::<workspace::__path_rename, _, _>(AuthPolicy::Leases, workspace::rename),
         route::<workspace::__path_fork, _, _>(AuthPolicy::Leases, workspace::fork),
         route::<workspace::__path_save_image, _, _>(AuthPolicy::Leases, workspace::save_image),
         route::<workspace::__path_create_volume, _, _>(AuthPolicy::Leases, workspace::create_volume),

@@ -1,5 +1,6 @@
 //! Helpers for requests about workspaces, volumes and saved images: names, mounts and fresh snapshots.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -37,11 +38,22 @@ pub(crate) struct Defaults {
     pub(crate) start: WorkspaceStart,
     /// The image's `NVIDIA_REQUIRE_CUDA`, so that a start needs no registry.
     pub(crate) require_cuda: Option<String>,
+    /// Replaces `require_cuda` once the image has been changed, since a restore can bring back any earlier one.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) require_cuda_by_image: BTreeMap<String, String>,
 }
 
 impl Defaults {
     pub(crate) fn of(record: &Volume) -> Self {
         serde_json::from_str(&record.request).unwrap_or_default()
+    }
+
+    pub(crate) fn require_cuda_of(&self, image: &Image) -> Option<String> {
+        let listed = image
+            .pinned
+            .as_ref()
+            .and_then(|pinned| self.require_cuda_by_image.get(pinned));
+        listed.or(self.require_cuda.as_ref()).cloned()
     }
 
     pub(crate) fn encode(&self) -> String {
@@ -52,6 +64,7 @@ impl Defaults {
 /// An auxiliary command that a request issues in addition to its main command.
 #[derive(Clone, Copy)]
 pub(crate) enum Step {
+    /// Creates a workspace, or changes its image, before its start.
     Create,
     /// Stores a workspace's defaults for its next start.
     Remember,

@@ -1,5 +1,6 @@
 //! `/v1/workspaces`, `/v1/volumes` and `/v1/saved-images`.
 
+mod image;
 pub(crate) mod lifecycle;
 mod view;
 
@@ -9,8 +10,8 @@ use axum::http::request::Parts;
 use axum::response::Response;
 use holdfast_client::wire::cluster::Applied;
 use holdfast_client::wire::workspace::{
-    CopyOrder, RestoreOrder, SavedImageList, SnapshotList, VolumeList, VolumeOrder, VolumeView, WorkspaceList,
-    WorkspaceStart,
+    CopyOrder, RenameOrder, RestoreOrder, SavedImageList, SnapshotList, VolumeList, VolumeOrder, VolumeView,
+    WorkspaceList, WorkspaceStart,
 };
 use holdfast_proto::fields::Entity;
 use holdfast_proto::id::{RequestId, TenantId};
@@ -111,6 +112,22 @@ pub(crate) async fn create_volume(
         source: None,
     };
     Ok(created(&propose_action(&api, &caller, request, &name, action).await?))
+}
+
+/// Renames a workspace that no lease uses. Its snapshots, mirror, links, owner and sharing stay.
+#[utoipa::path(post, path = "/v1/workspaces/{name}/rename", tag = "workspaces", request_body = RenameOrder,
+    params(("name" = String, Path, description = "Its name"),
+        ("tenant" = Option<String>, Query, description = "The tenant, for an operator (default: `default`)")),
+    responses((status = 200, description = "Renamed", body = Applied)))]
+pub(crate) async fn rename(
+    State(api): State<Api>,
+    caller: Caller,
+    IdempotencyKey(request): IdempotencyKey,
+    Target(name): Target,
+    JsonBody(order): JsonBody<RenameOrder>,
+) -> Result<Response, Failure> {
+    let action = VolumeAction::Rename(order.name);
+    Ok(propose_action(&api, &caller, request, &name, action).await?.applied())
 }
 
 /// Copies a workspace into a new, stopped one.

@@ -38,7 +38,7 @@ const OPEN: &[(&str, &str)] = &[
     ("get post delete", "workspaces/{name}/snapshots"),
     ("get", "workspaces/{name}/files workspaces/{name}/import"),
     ("post", "workspaces/{name}/start workspaces/{name}/stop workspaces/{name}/fork workspaces/{name}/save-image"),
-    ("post", "workspaces/{name}/restore workspaces/{name}/mirror/check"),
+    ("post", "workspaces/{name}/rename workspaces/{name}/restore workspaces/{name}/mirror/check"),
     ("put", "workspaces/{name}/mirror"),
     ("delete", "workspaces/{name}/snapshots/{snapshot}"),
 

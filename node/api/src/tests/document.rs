@@ -105,6 +105,7 @@ fn sample_request(method: &str, path: &str, lease: LeaseId, lease_to_delete: Lea
         ("post", "/v1/services/{service}/keys" | "/v1/maintenance") => Some(json!({})),
         ("post", "/v1/workspaces") => Some(json!({ "name": "dev", "devices": 1 })),
         ("post", "/v1/workspaces/{name}/fork" | "/v1/workspaces/{name}/save-image") => Some(json!({ "name": "copy" })),
+        ("post", "/v1/workspaces/{name}/rename") => Some(json!({ "name": "renamed" })),
         ("post", "/v1/workspaces/{name}/start") => Some(json!({ "devices": 1 })),
         ("post", "/v1/workspaces/{name}/restore" | "/v1/volumes/{name}/restore") => Some(json!({ "snapshot": 1 })),
         ("put", _) if path.ends_with("/mirror") => Some(json!({ "url": format!("s3://bucket{path}") })),
@@ -166,6 +167,7 @@ fn sample_request(method: &str, path: &str, lease: LeaseId, lease_to_delete: Lea
 
 fn fill_placeholders(method: &str, path: &str, lease: LeaseId) -> String {
     let filled = path
+        .replace("{name}/rename", "old/rename")
         .replace("{name}/snapshots", "kept/snapshots")
         .replace("/workspaces/", "/workspaces/dev-")
         .replace("{snapshot}", "1")

@@ -7,14 +7,14 @@ use serde_json::{Value, json};
 
 use crate::testing::{World, name};
 
-/// Creates two workspaces, two volumes and two saved images: one of each to keep, and one to delete.
+/// Creates workspaces, volumes and saved images: one of each to keep, one to delete and one to rename.
 pub(super) fn create_volumes(world: &World) {
     for (kind, prefix) in [
         (VolumeKind::Workspace, "dev-"),
         (VolumeKind::Volume, ""),
         (VolumeKind::Image, ""),
     ] {
-        for suffix in ["kept", "gone"] {
+        for suffix in ["kept", "gone", "old"] {
             let action = VolumeAction::Create {
                 image: None,
                 request: String::new(),

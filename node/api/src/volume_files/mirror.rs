@@ -149,7 +149,6 @@ impl Import {
             .clone()
             .describe_mirror(name.tenant.clone(), user.clone(), url.clone())
             .await?;
-        let digest = |image: &Image| (image.pinned.clone(), image.archive.as_ref().map(|archive| archive.root));
         if mirror.kind != name.kind {
             return Err(JobError::Invalid(format!(
                 "{url} is the mirror of a {}, not of a {}",
@@ -163,8 +162,8 @@ impl Import {
             .record
             .image
             .as_ref()
-            .map(digest)
-            != mirror.image.as_ref().map(digest)
+            .map(Image::digest)
+            != mirror.image.as_ref().map(Image::digest)
         {
             return Err(JobError::Invalid(format!(
                 "{url} has another image than {name}; restore it with `workspace create --from`"

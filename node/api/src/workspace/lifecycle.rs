@@ -10,10 +10,13 @@ use holdfast_client::wire::lease::{LeaseAccepted, LeaseOrder};
 use holdfast_client::wire::options::{LeaseRequest, Options};
 use holdfast_client::wire::workspace::{WorkspaceOrder, WorkspaceStart};
 use holdfast_proto::command::Command;
+use holdfast_proto::failover::{WAIT_DEFAULT, WORKSPACE_WAIT_DEFAULT};
 use holdfast_proto::fields::Fields;
 use holdfast_proto::id::{LeaseId, RequestId, TenantId};
+use holdfast_proto::lease::{Isolation, Plan};
 use holdfast_proto::rejection::Rejection;
 use holdfast_proto::time::Span;
+use holdfast_proto::version::RESILIENCE;
 use holdfast_proto::volume::{Mount, REQUEST_BYTES_MAX, VolumeAction, VolumeKind, VolumeName, VolumeSource};
 use holdfast_scheduler::explain;
 use holdfast_storage::machine::calendar::START_MS;
@@ -103,6 +106,14 @@ impl Launch {
         fields.merge(&order::fields(&order));
         fields.merge(&shares(&order, state.cluster.level));
         fields.merge(&options.fields());
+        if state.cluster.level >= RESILIENCE && order.isolation != Isolation::Stop {
+            let wait = if order.plan == Plan::Spot {
+                WAIT_DEFAULT
+            } else {
+                WORKSPACE_WAIT_DEFAULT
+            };
+            fields.failover_after_ms.get_or_insert(wait.0);
+        }
         let mut launch = Self { tenant, order, fields };
         // The planner takes only valid requests.
         simulate(api, caller, state, launch.command()).map_err(|failure| launch.explain(state, failure))?;
@@ -211,7 +222,12 @@ async fn create_action(
     });
     order.job.image.take_if(|_| source.is_some());
     upload::measure(api, tenant, &mut order.job).await?;
-    let (image, request) = (order.job.image, Defaults { start, require_cuda }.encode());
+    let defaults = Defaults {
+        start,
+        require_cuda,
+        ..Defaults::default()
+    };
+    let (image, request) = (order.job.image, defaults.encode());
     Ok(VolumeAction::Create { image, request, source })
 }
 
@@ -277,7 +293,41 @@ async fn save_defaults(
     }
 }
 
+/// Takes `job.image` out of a start and gives it to the workspace, unless the start would be rejected.
+async fn change_image(
+    api: &Api,
+    caller: &Caller,
+    request: RequestId,
+    name: &VolumeName,
+    start: &mut WorkspaceStart,
+) -> Result<(), Failure> {
+    let with_image = start.clone();
+    let job = start.0.get_mut("job").and_then(Value::as_object_mut);
+    if job
+        .and_then(|job| job.remove("image"))
+        .is_none_or(|image| image.is_null())
+    {
+        return Ok(());
+    }
+    let (state, step) = (fresh(api).await?.state, Step::Create.of(request));
+    if let Some(earlier) = outcome(&state, caller, step).or_else(|| outcome(&state, caller, request)) {
+        return earlier.map(drop);
+    }
+    let workspace = find_for(&state, caller, name)?;
+    let order = parse(&state, Defaults::of(workspace.record).start.merged(&with_image))?.order;
+    if let Some(action) = super::image::change(api, caller, &state, workspace, order).await? {
+        let command = action.on(name.clone());
+        let dry_run = simulate(api, caller, &state, command.clone())?;
+        let launch = Launch::plan(api, caller, dry_run.state(), name, start).await?;
+        sync_mounts(api, caller, request, &name.tenant, &launch.fields).await?;
+        issue(api, caller, step, command).await?;
+    }
+    Ok(())
+}
+
 /// Starts a stopped workspace, by default as it was last started.
+///
+/// `job.image` changes its image. It keeps `/workspace` and `/tmp`; its other files stay in an `old-image` snapshot.
 #[utoipa::path(post, path = "/v1/workspaces/{name}/start", tag = "workspaces", request_body = WorkspaceStart,
     params(("name" = String, Path, description = "Its name"),
         ("tenant" = Option<String>, Query, description = "The tenant, for an operator (default: `default`)")),
@@ -287,9 +337,10 @@ pub(crate) async fn start(
     caller: Caller,
     IdempotencyKey(request): IdempotencyKey,
     Target(name): Target,
-    JsonBody(requested): JsonBody<WorkspaceStart>,
+    JsonBody(mut requested): JsonBody<WorkspaceStart>,
 ) -> Result<Response, Failure> {
     check_fields(&requested)?;
+    change_image(&api, &caller, request, &name, &mut requested).await?;
     let state = fresh(&api).await?.state;
     let volume = find_for(&state, &caller, &name)?;
     let mut defaults = Defaults::of(volume.record);

@@ -6,14 +6,16 @@ use holdfast_base::gpus::percent;
 use holdfast_client::history::end_sentence;
 use holdfast_client::wire::lease::{LeaseOrder, LeaseView};
 use holdfast_client::wire::options::LeaseRequest;
-use holdfast_client::wire::workspace::{RollbackView, SnapshotView, VolumeState, VolumeView};
+use holdfast_client::wire::workspace::{RestartView, RollbackView, SnapshotView, VolumeState, VolumeView};
+use holdfast_proto::billing::account::Cause;
 use holdfast_proto::checkpoint::ShardedCheckpoint;
 use holdfast_proto::fields::Entity;
 use holdfast_proto::id::{LeaseId, Name, TenantId};
+use holdfast_proto::image::Image;
 use holdfast_proto::lease::{EndReason, LeaseStatus};
 use holdfast_proto::node::{NodeRole, NodeStatus};
 use holdfast_proto::time::Timestamp;
-use holdfast_proto::volume::{RECOVERED, VolumeKind};
+use holdfast_proto::volume::{FINAL, OLD_IMAGE, RECOVERED, VolumeKind};
 use holdfast_storage::machine::State;
 use holdfast_storage::machine::volume::VolumeRef;
 
@@ -68,7 +70,7 @@ pub(super) async fn one(api: &Api, caller: &Caller, reading: &Reading, volume: V
         && let Ok(Some(archived)) = archive::find(api, caller, id).await
     {
         let lease = view.lease.insert(archived.view(&reading.state));
-        let cause = notice::end_cause(archived.records()).map(|cause| cause.to_string());
+        let cause = notice::end_cause(archived.records()).map(past_cause);
         view.stopped_because = view
             .stopped_because
             .take()
@@ -104,7 +106,11 @@ fn build(api: &Api, caller: &Caller, reading: &Reading, usage: &Usage<'_>, volum
         .as_ref()
         .filter(|_| is_workspace)
         .map(|why| format!("preempted: {why}"));
+    let stopping = status.interruption.as_ref().filter(|last| last.stopped);
+    let interrupted = stopping.map(|last| state.describe_interruption(last));
     let mut view = VolumeView {
+        restart: restart(state, volume),
+        node_lost: status.dirty.is_some() && state.unsaved_node(volume).is_none(),
         owner: ownership.owner.map(str::to_owned),
         shared: ownership.is_shared,
         name: name.name.clone(),
@@ -115,7 +121,9 @@ fn build(api: &Api, caller: &Caller, reading: &Reading, usage: &Usage<'_>, volum
         image: record.image.as_ref().map(|image| image.name.clone()),
         last_lease: status.writer.filter(is_visible),
         gpus: gpus(state, workspace_lease, next.as_ref().map(|next| &next.order)),
-        stopped_because: preempted.or_else(|| stopped_because(state, workspace_lease?)),
+        stopped_because: preempted
+            .or(interrupted)
+            .or_else(|| stopped_because(state, workspace_lease?)),
         lease,
         request: is_workspace.then_some(start),
         ssh: is_workspace
@@ -152,6 +160,45 @@ fn recovered(volume: VolumeRef<'_>) -> Vec<u64> {
     all.map(|snapshot| snapshot.id)
         .filter(|id| Some(*id) != volume.status.head)
         .collect()
+}
+
+fn restart(state: &State, volume: VolumeRef<'_>) -> Option<RestartView> {
+    let last = volume.status.interruption.as_ref()?;
+    Some(RestartView {
+        at_ms: last.restarted?.0,
+        cause: state.describe_interruption(last),
+        files_from_ms: last.files_from.map(|from| from.0),
+    })
+}
+
+/// Says what a change of image has left behind, until the first stop on the new image.
+fn left_behind(volume: VolumeRef<'_>) -> Option<String> {
+    let (changed, snapshots, name) = (volume.record.image_id?, &volume.files.list, &volume.name.name);
+    if snapshots
+        .iter()
+        .any(|snapshot| snapshot.name == FINAL && snapshot.id > changed)
+    {
+        return None;
+    }
+    let id = snapshots
+        .iter()
+        .rfind(|snapshot| snapshot.name == OLD_IMAGE && snapshot.id < changed)?
+        .id;
+    Some(format!(
+        "its image was changed; installed packages and other files outside /workspace and /tmp stay in snapshot {id}, \
+         which `holdfast workspace restore {name} {id}` brings back with its image"
+    ))
+}
+
+/// Words the cause of a stop so that it stays true after a payment or a cleanup.
+fn past_cause(cause: Cause) -> String {
+    match cause {
+        Cause::Funds => "the tenant's funds ran out".to_owned(),
+        Cause::Budget => "a monthly budget was spent".to_owned(),
+        Cause::Suspended => "the tenant was suspended".to_owned(),
+        Cause::Storage => "the tenant went over its storage quota".to_owned(),
+        cause => cause.to_string(),
+    }
 }
 
 fn rollback(state: &State, volume: VolumeRef<'_>) -> Option<RollbackView> {
@@ -207,7 +254,7 @@ fn stopped_because(state: &State, lease: &LeaseView) -> Option<String> {
     let idle = warned.zip(state.health_policy().idle_release_ms);
     let was_idle = idle.is_some_and(|(warned, wait_ms)| Timestamp(lease.since_ms).since(warned).0 >= wait_ms);
     Some(match lease.end_reason? {
-        _ if let Some(notice) = notice::attach(state, lease.clone()).notice => notice.cause.to_string(),
+        _ if let Some(notice) = notice::attach(state, lease.clone()).notice => past_cause(notice.cause),
         EndReason::Released if was_idle => "its GPUs were idle".to_owned(),
         EndReason::Released => "a stop was requested".to_owned(),
         EndReason::Expired => "its lease expired".to_owned(),
@@ -228,7 +275,10 @@ pub(super) fn snapshot(state: &State, volume: VolumeRef<'_>, snapshot: &ShardedC
     let (replicas, zones): (Vec<_>, BTreeSet<_>) = ready
         .map(|node| (node.spec.label.to_string(), node.spec.zone.to_string()))
         .unzip();
+    let image = volume.image_of(Some(snapshot.id));
+    let is_other = image.as_ref().map(Image::digest) != volume.record.image.as_ref().map(Image::digest);
     SnapshotView {
+        image: is_other.then(|| image.map_or_else(|| "none".to_owned(), |image| image.name)),
         id: snapshot.id,
         kind: snapshot.name.clone(),
         taken_ms: snapshot.taken.0,
@@ -249,32 +299,31 @@ fn warnings(state: &State, volume: VolumeRef<'_>, view: &VolumeView) -> Vec<Stri
     let mut warnings = Vec::from_iter(view.deleted_at_ms.map(unpaid));
     warnings.extend(view.unsaved.iter().chain(&volume.status.warning).cloned());
     warnings.extend(volume.status.rollback.map(|lost| {
-        let (node, age) = (node_name(state, lost.node), age(lost.files_from, lost.at));
-        let from = lost.files_from;
-        match &volume.status.rollback_cause {
-            Some(cause) => {
+        let (node, from) = (node_name(state, lost.node), lost.files_from);
+        match (&volume.status.rollback_cause, volume.status.rollback_node_lost) {
+            (Some(cause), _) => {
                 format!("changes since {from} were discarded on node {node}; they could not be saved: {cause}")
             }
-            None => {
+            (None, Some(at)) => {
+                let age = age(from, at);
                 format!("node {node} was lost; files were rolled back to {from}, {age} before it was declared lost")
             }
+            (None, None) => format!("the files on node {node} were lost, and rolled back to {from}"),
         }
     }));
     let inherited = volume.status.rollback.and(volume.status.rollback_warning.as_ref());
     warnings.extend(inherited.map(|warning| format!("check the restored files; {warning}")));
-    let (kind, name) = (view.kind, &view.name);
+    warnings.extend(left_behind(volume));
     let parents = volume
         .files
         .list
         .iter()
         .filter_map(|snapshot| snapshot.contents.as_ref()?.parent);
-    let unused = view
-        .recovered
-        .iter()
-        .filter(|id| parents.clone().all(|parent| parent != **id));
-    warnings.extend(unused.map(|id| {
-        format!("snapshot {id} has files recovered from a lost node; to make them current, stop using the {kind} and run `holdfast {kind} restore {name} {id}`")
-    }));
+    // Starting it again, or restoring the snapshot, answers the warning.
+    let is_new = |id: &&u64| {
+        volume.status.writer.is_none_or(|last| last.index < **id) && parents.clone().all(|parent| parent != **id)
+    };
+    warnings.extend(view.recovered.iter().filter(is_new).map(|id| view.recovery_advice(*id)));
     let mut storage_nodes = state.present_nodes().filter(|node| node.spec.role != NodeRole::Witness);
     match view.snapshot.as_ref().map_or(&[][..], |head| &head.replicas) {
         [] if volume.status.head.is_some() => warnings.push("its snapshot has no reachable replica".to_owned()),

@@ -245,7 +245,7 @@ pub(super) fn check_secrets(names: &[String]) -> Result<(), CliError> {
     Ok(())
 }
 
-fn duration_or_zero(text: &str) -> Result<Span, String> {
+pub(super) fn duration_or_zero(text: &str) -> Result<Span, String> {
     match text.trim() {
         "0" => Ok(Span(0)),
         text => duration::parse(text),

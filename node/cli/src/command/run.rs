@@ -77,6 +77,15 @@ pub(super) async fn run(mut args: RunArgs, client: &Client, console: &mut Consol
     args.lease.job.mpi |= matches!(program, Some("mpirun" | "mpiexec"));
     // Before the prompt, so that an oversized directory is rejected at once.
     let project = args.project(console)?.inspect(|project| project.warn(console));
+    if let Some(workspace) = args
+        .from
+        .as_ref()
+        .filter(|_| !(args.upload || args.no_upload || args.lease.job.quiet))
+    {
+        console.note(&format!(
+            "Using the files of workspace {workspace}; the current directory is not uploaded without --upload"
+        ));
+    }
     args.lease.job.workspace = args.from;
     if let Some(volume) = args
         .lease

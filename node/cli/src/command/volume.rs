@@ -218,11 +218,13 @@ impl SharedCommand {
                 ..
             } => {
                 let name = &target.name;
-                let question = format!("replace the files of {name} with snapshot {snapshot}?");
                 let list: SnapshotList = client.get(&target.path(kind, "/snapshots")).await?.body;
                 // The request below rejects an unknown snapshot, and nothing should be stopped for that.
-                let is_known = list.snapshots.iter().any(|listed| listed.id == snapshot);
-                let before = match is_known {
+                let listed = list.snapshots.iter().find(|listed| listed.id == snapshot);
+                let image = listed.and_then(|listed| Some(format!(" with its image, {}", listed.image.as_ref()?)));
+                let image = image.unwrap_or_default();
+                let question = format!("replace the files of {name} with snapshot {snapshot}{image}?");
+                let before = match listed.is_some() {
                     true => {
                         prepare_restore(&target, kind, (!yes).then_some(question), client, console)
                             .await?
@@ -236,7 +238,7 @@ impl SharedCommand {
                 let undo = before.filter(|before| before.id != snapshot);
                 let undo = undo.map(|before| format!("; its previous files are snapshot {}", before.id));
                 let text = format!(
-                    "{kind} {name} restored to snapshot {snapshot}{}",
+                    "{kind} {name} restored to snapshot {snapshot}{image}{}",
                     undo.unwrap_or_default()
                 );
                 console.show(&target.view(kind, client).await?, |_, _| text)

@@ -1,6 +1,7 @@
 //! `holdfast workspace`: manages workspaces, machines with persistent storage that can start on any node.
 
 mod flags;
+mod ready;
 mod wait;
 
 use clap::{Args, Subcommand};
@@ -10,7 +11,7 @@ use holdfast_client::wire::cluster::Applied;
 use holdfast_client::wire::lease::{LeaseAccepted, LeaseOrder, Quote};
 use holdfast_client::wire::options::{LeaseOptions, LeaseRequest};
 use holdfast_client::wire::workspace::{
-    CopyOrder, DURATION_MS_DEFAULT, VolumeState, VolumeView, WorkspaceOrder, WorkspaceStart,
+    CopyOrder, DURATION_MS_DEFAULT, RenameOrder, VolumeState, VolumeView, WorkspaceOrder, WorkspaceStart,
 };
 use holdfast_proto::id::Name;
 use holdfast_proto::image::Image;
@@ -27,7 +28,7 @@ use super::terminal::Console;
 use super::upload::Upload;
 use super::volume::mirror::MirrorFlags;
 use super::volume::{self, SharedCommand, Target, show};
-use super::{job, link, quote, render};
+use super::{job, quote, render};
 
 const KIND: VolumeKind = VolumeKind::Workspace;
 
@@ -54,6 +55,14 @@ pub enum WorkspaceCommand {
     },
     /// Copy a running or stopped workspace into a new, stopped one.
     Fork(CopyArgs),
+    /// Rename a stopped workspace. Its files, snapshots, mirror, links and sharing stay.
+    Rename {
+        /// The workspace.
+        #[command(flatten)]
+        target: Target,
+        /// Its new name.
+        new_name: Name,
+    },
     /// Subcommands shared with volumes.
     #[command(flatten)]
     Shared(SharedCommand),
@@ -79,6 +88,10 @@ pub struct CreateArgs {
 pub struct StartArgs {
     #[command(flatten)]
     target: Target,
+    /// Change its image. /workspace and /tmp are kept; installed packages and other files stay in a snapshot with the old
+    /// image.
+    #[arg(long, value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    image: Option<String>,
     #[command(flatten)]
     flags: StartFlags,
     /// Clear these options instead of keeping their values from the previous start; repeatable.
@@ -108,8 +121,43 @@ impl WorkspaceCommand {
             Self::Start(args) => start(*args, client, console).await,
             Self::Stop { target, detach } => stop(&target, detach, client, console).await,
             Self::Fork(args) => copy(args, KIND, client, console).await,
+            Self::Rename { target, new_name } => rename(&target, new_name, client, console).await,
             Self::Shared(verb) => verb.run(KIND, client, console).await,
         }
+    }
+}
+
+/// The value of `--image`, with its archive if that is a local file.
+struct NewImage {
+    name: String,
+    archive: Option<Upload>,
+}
+
+impl NewImage {
+    fn open(text: String) -> Result<Self, CliError> {
+        let file = job::archive(&text);
+        let archive = file.as_deref().map(Upload::of_file).transpose()?;
+        let file_name = file.and_then(|file| Some(file.file_name()?.to_string_lossy().into_owned()));
+        let name = file_name.unwrap_or(text);
+        Ok(Self { name, archive })
+    }
+
+    async fn add_to(
+        self,
+        start: &mut WorkspaceStart,
+        target: &Target,
+        client: &Client,
+        console: &mut Console<'_>,
+    ) -> Result<(), CliError> {
+        let mut image = Image {
+            name: self.name,
+            ..Image::default()
+        };
+        if let Some(archive) = self.archive {
+            image.archive = Some(archive.send(target.tenant.as_ref(), false, client, console).await?);
+        }
+        start.0.entry("job").or_insert(json!({}))["image"] = json!(image);
+        Ok(())
     }
 }
 
@@ -124,21 +172,12 @@ async fn create(args: CreateArgs, client: &Client, console: &mut Console<'_>) ->
         ));
     }
     args.mirror.prepare(target, KIND, client, console).await?;
-    let file = args.image.as_deref().and_then(job::archive);
-    let archive = file.as_deref().map(Upload::of_file).transpose()?;
+    let image = args.image.map(NewImage::open).transpose()?;
     if !args.flags.yes {
         confirm(target, start.clone(), client, console).await?;
     }
-    let file_name = file.and_then(|file| Some(file.file_name()?.to_string_lossy().into_owned()));
-    if let Some(name) = file_name.or(args.image) {
-        let mut image = Image {
-            name,
-            ..Image::default()
-        };
-        if let Some(archive) = archive {
-            image.archive = Some(archive.send(target.tenant.as_ref(), false, client, console).await?);
-        }
-        start.0.entry("job").or_insert(json!({}))["image"] = json!(image);
+    if let Some(image) = image {
+        image.add_to(&mut start, target, client, console).await?;
     }
     let (name, path) = (target.name.clone(), volume::path(KIND, "", target.tenant.as_ref()));
     launch(
@@ -175,6 +214,7 @@ async fn restore(
         true => start(
             StartArgs {
                 target,
+                image: None,
                 flags,
                 reset: Vec::new(),
             },
@@ -190,13 +230,40 @@ async fn restore(
 async fn start(args: StartArgs, client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {
     let (target, mut start) = (&args.target, args.flags.members(console)?);
     let view = wait::until(target, |view| !is_stopping(view), client, console).await?;
-    let last = view.request.unwrap_or_default();
+    let (last, image) = (
+        view.request.clone().unwrap_or_default(),
+        args.image.map(NewImage::open).transpose()?,
+    );
     args.reset.iter().for_each(|option| option.reset(&last, &mut start));
+    // The start ends these warnings.
+    let recovered = view.recovered.iter().map(|id| view.recovery_advice(*id));
+    for advice in recovered.filter(|advice| view.warnings.contains(advice)) {
+        console.note(&format!("warning: {advice}"));
+    }
+    let last_ms = view
+        .lease
+        .as_ref()
+        .filter(|lease| lease.end_reason.is_some())
+        .map(|lease| lease.duration_ms);
+    if let Some(last_ms) = last_ms.filter(|ms| args.flags.length.is_none() && *ms != DURATION_MS_DEFAULT) {
+        console.note(&format!(
+            "The last start was for {}; --for is not repeated",
+            render::duration(last_ms)
+        ));
+    }
     if !args.flags.yes {
         view.unsaved
             .iter()
             .for_each(|why| console.note(&format!("warning: {why}")));
+        if image.is_some() {
+            console.note(
+                "On another image it keeps /workspace and /tmp. Installed packages and other files stay in a snapshot",
+            );
+        }
         confirm(target, last.merged(&start), client, console).await?;
+    }
+    if let Some(image) = image {
+        image.add_to(&mut start, target, client, console).await?;
     }
     launch(
         target,
@@ -346,29 +413,7 @@ async fn launch(
     if flags.detach || console.json {
         return console.show(&view, |_, _| format!("workspace {name} is starting as {id}"));
     }
-    let remaining_ms = lease.expires_ms.map_or(lease.duration_ms, |at| {
-        at.saturating_sub(lease.since_ms).next_multiple_of(60_000)
-    });
-    let advice = match flags.length.is_none() && lease.duration_ms < DURATION_MS_DEFAULT {
-        true => ", before a reservation needs its node".to_owned(),
-        false => format!("; `holdfast lease renew {name} --for 1d` adds time"),
-    };
-    let links = link::lines(client, id, name.as_str()).await;
-    let mut rows = vec![
-        ("SSH", format!("holdfast ssh {name}")),
-        ("OpenSSH", view.ssh.clone().unwrap_or_default()),
-    ];
-    rows.extend(links.iter().map(|(title, link)| (title.as_str(), link.clone())));
-    rows.push((
-        "Stops",
-        format!("in {}{advice}", render::duration(remaining_ms.min(lease.duration_ms))),
-    ));
-    let gpus = view.gpus.as_deref().filter(|_| lease.devices > 0).unwrap_or("no GPU");
-    let (node, price) = (show::node(&view), show::price(&view));
-    console.print(&format!(
-        "workspace {name} is running on {node} ({gpus}, {price})\n{}",
-        render::fields(&rows)
-    ))
+    console.print(&ready::summary(&view, lease, flags.length.is_some(), client).await)
 }
 
 /// Stops a workspace, and returns it once its files are saved, or cannot be.
@@ -395,7 +440,11 @@ async fn stop(target: &Target, detach: bool, client: &Client, console: &mut Cons
     }
     let view = stop_and_wait(target, client, console).await?;
     if let Some(why) = &view.unsaved {
-        if view.state == VolumeState::Unsaved {
+        if view.node_lost {
+            console.note(
+                "Its newest files are saved when that node returns. A start before then uses the older, saved files",
+            );
+        } else if view.state == VolumeState::Unsaved {
             console.note(&format!(
                 "To delete files, run `holdfast workspace start {} --no-gpu`. If other files fill the disk, ask an operator",
                 target.words()
@@ -426,6 +475,17 @@ async fn stop(target: &Target, detach: bool, client: &Client, console: &mut Cons
         VolumeState::Stopped => format!("workspace {name} is stopped{}", saved.unwrap_or_default()),
         _ => format!("workspace {name} was stopped, and another request has started it again"),
     })
+}
+
+async fn rename(target: &Target, name: Name, client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {
+    wait::until(target, |view| !is_stopping(view), client, console).await?;
+    let request = RenameOrder { name: name.clone() };
+    client
+        .command::<Applied>(Method::POST, &target.path(KIND, "/rename"), &request)
+        .await?;
+    let (old, tenant) = (&target.name, target.tenant.clone());
+    let view = Target { name, tenant }.view(KIND, client).await?;
+    console.show(&view, |_, view| format!("workspace {old} renamed to {}", view.name))
 }
 
 /// Forks a workspace, or saves it as an image.

@@ -138,6 +138,14 @@ pub struct CopyOrder {
     pub snapshot: Option<u64>,
 }
 
+/// A workspace's new name.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct RenameOrder {
+    /// Unique among the tenant's workspaces and volumes.
+    pub name: Name,
+}
+
 /// A return to an earlier snapshot.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
@@ -247,6 +255,37 @@ pub struct VolumeView {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     #[schema(required = false)]
     pub shared: bool,
+    /// The last restart since the workspace was started.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub restart: Option<RestartView>,
+    /// The node in `dirty_on` is lost.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[schema(required = false)]
+    pub node_lost: bool,
+}
+
+impl VolumeView {
+    /// Says how to use or dismiss one of the `recovered` snapshots.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn recovery_advice(&self, id: u64) -> String {
+        let Self { kind, name, .. } = self;
+        format!(
+            "snapshot {id} has files recovered from a lost node; to make them current, stop using the {kind} and run \
+             `holdfast {kind} restore {name} {id}`; to discard them, run `holdfast {kind} delete-snapshot {name} {id}`"
+        )
+    }
+}
+
+/// A workspace lost its processes, and started again.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct RestartView {
+    /// When it started again.
+    pub at_ms: u64,
+    /// Why, such as `node gpu1 was lost`.
+    pub cause: String,
+    /// Its files went back to this time; null if it kept them.
+    pub files_from_ms: Option<u64>,
 }
 
 /// A return to the last snapshot after the loss of a node.
@@ -265,7 +304,7 @@ pub struct RollbackView {
 pub struct SnapshotView {
     /// Its ID.
     pub id: u64,
-    /// `periodic`, `stop`, `copy` or `recovered`.
+    /// `periodic`, `stop`, `copy`, `recovered`, `inconsistent` or `old-image`.
     pub kind: String,
     /// When it was taken.
     pub taken_ms: u64,
@@ -277,6 +316,9 @@ pub struct SnapshotView {
     pub replicas: Vec<String>,
     /// Their zones.
     pub zones: Vec<String>,
+    /// The name of the image that a restore brings back with it, if that is not the current one; `none` for no image.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub image: Option<String>,
 }
 
 /// Workspaces.

@@ -138,22 +138,26 @@ pub(in crate::command) fn images(console: &Console<'_>, views: &[VolumeView]) ->
 }
 
 pub(super) fn snapshots(console: &Console<'_>, list: &SnapshotList) -> String {
-    let head = ["snapshot", "kind", "taken", "size", "replicas", "current"];
+    let mut head = vec!["snapshot", "kind", "taken", "size", "replicas", "current"];
+    let has_images = list.snapshots.iter().any(|snapshot| snapshot.image.is_some());
+    head.extend(has_images.then_some("other image"));
     let row = |snapshot: &SnapshotView| {
-        vec![
+        let mut cells = vec![
             snapshot.id.to_string(),
             snapshot.kind.clone(),
             timestamp(snapshot.taken_ms, &console.zone),
             size(snapshot.bytes),
             replicas(snapshot),
             join(snapshot.current.then_some("yes")),
-        ]
+        ];
+        cells.extend(has_images.then(|| join(&snapshot.image)));
+        cells
     };
     render::table(console.width, &head, list.snapshots.iter().map(row))
 }
 
-/// The variables, secrets and volumes that a workspace's next start repeats.
-fn saved_option_rows(view: &VolumeView) -> [(&'static str, String); 3] {
+/// The options that a workspace's next start repeats.
+fn saved_option_rows(view: &VolumeView) -> [(&'static str, String); 5] {
     let request = serde_json::json!(view.request);
     let job: holdfast_proto::job::Job = serde_json::from_value(request["job"].clone()).unwrap_or_default();
     let variables = request["environment"]
@@ -168,6 +172,11 @@ fn saved_option_rows(view: &VolumeView) -> [(&'static str, String); 3] {
         ("variables", join(variables)),
         ("secrets", join(&job.secrets)),
         ("volumes", join(volumes)),
+        (
+            "fails over after",
+            join(request["failover_after_ms"].as_u64().map(render::duration)),
+        ),
+        ("on node loss", join(request["on_node_loss"].as_str())),
     ]
 }
 
@@ -178,6 +187,11 @@ pub(super) fn details(console: &Console<'_>, view: &VolumeView) -> String {
         .dirty_on
         .as_ref()
         .map(|node| format!("; later changes are only on {node}"));
+    let restart = view.restart.as_ref().map(|restart| {
+        let files = restart.files_from_ms.map(|from| format!("went back to {}", at(from)));
+        let files = files.as_deref().unwrap_or("were kept");
+        format!("{}, because {}; its files {files}", at(restart.at_ms), restart.cause)
+    });
     let mut rows = vec![
         (kind.as_str(), view.name.to_string()),
         ("tenant", view.tenant.to_string()),
@@ -194,6 +208,7 @@ pub(super) fn details(console: &Console<'_>, view: &VolumeView) -> String {
         ),
         ("node", node(view)),
         ("price", price(view)),
+        ("restarted", join(restart)),
         ("expires", join(writer(view).and_then(|lease| lease.expires_ms).map(at))),
         (
             "notice",
@@ -214,6 +229,10 @@ pub(super) fn details(console: &Console<'_>, view: &VolumeView) -> String {
         ("saved", format!("{} ({}){}", at(view.saved_ms), age(view), join(newer))),
         ("snapshot", join(view.snapshot.as_ref().map(|head| head.id))),
         ("replicas", join(view.snapshot.as_ref().map(replicas))),
+        (
+            "recovered",
+            join(view.recovered.iter().map(|id| format!("snapshot {id}"))),
+        ),
         ("mirror", join(super::mirror::status(console, view))),
         ("created", at(view.created_ms)),
     ]);

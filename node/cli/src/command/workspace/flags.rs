@@ -8,6 +8,7 @@ use clap::{Args, ValueEnum};
 use holdfast_base::duration;
 use holdfast_client::wire::options::LeaseOptions;
 use holdfast_client::wire::workspace::WorkspaceStart;
+use holdfast_proto::failover::OnNodeLoss;
 use holdfast_proto::id::{Name, ReservationId};
 use holdfast_proto::job::{Job, Volume};
 use holdfast_proto::label::Label;
@@ -69,6 +70,12 @@ pub(super) struct StartFlags {
     /// Grace period between SIGTERM and SIGKILL; time used beyond the first 10s is billed.
     #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
     grace: Option<Span>,
+    /// How long it waits, frozen and unbilled, for its unreachable node; up to 5m [default: 2m, or 14s for spot].
+    #[arg(long, value_name = "DURATION", value_parser = job::duration_or_zero)]
+    failover_after: Option<Span>,
+    /// What it does when its node is lost, reboots or is drained, which ends its processes [default: restart].
+    #[arg(long, value_name = "ACTION", value_enum)]
+    on_node_loss: Option<NodeLossArg>,
     /// Set an environment variable; without a value, copy it from this shell; repeatable.
     #[arg(long, short, value_name = "NAME[=VALUE]", value_parser = lease::assignment)]
     env: Vec<(String, String)>,
@@ -92,6 +99,12 @@ pub(super) struct StartFlags {
     /// Command to run at every start; the workspace stops when it exits [default: idle until stopped].
     #[arg(last = true, value_name = "COMMAND")]
     command: Vec<String>,
+}
+
+#[derive(Debug, Clone, Copy, ValueEnum)]
+enum NodeLossArg {
+    Restart,
+    Stop,
 }
 
 impl StartFlags {
@@ -133,12 +146,17 @@ impl StartFlags {
         let mut fields = given.as_object().cloned().unwrap_or_default();
         fields.retain(|_, value| ![Value::Null, json!([]), json!({})].contains(value));
         self.links.apply(&mut options);
+        options.failover_after_ms = self.failover_after.map(|wait| wait.0);
+        options.on_node_loss = self.on_node_loss.map(|action| match action {
+            NodeLossArg::Restart => OnNodeLoss::Restart,
+            NodeLossArg::Stop => OnNodeLoss::Stop,
+        });
         fields.extend(json!(options).as_object().cloned().unwrap_or_default());
         Ok(WorkspaceStart(fields))
     }
 }
 
-/// An option that only `--reset` can clear, because its own flag has no empty value.
+/// An option that `--reset` returns to its default.
 #[derive(Debug, Clone, Copy, ValueEnum)]
 pub(super) enum ResettableOption {
     Env,
@@ -148,6 +166,8 @@ pub(super) enum ResettableOption {
     Label,
     Cap,
     Command,
+    FailoverAfter,
+    OnNodeLoss,
 }
 
 impl ResettableOption {
@@ -167,6 +187,8 @@ impl ResettableOption {
             Self::Label => (None, vec!["labels"]),
             Self::Cap => (None, vec!["cap_micros"]),
             Self::Command => (None, vec!["command"]),
+            Self::FailoverAfter => (None, vec!["failover_after_ms"]),
+            Self::OnNodeLoss => (None, vec!["on_node_loss"]),
         };
         let fields = match parent {
             Some(parent) => start.0.entry(parent).or_insert(json!({})).as_object_mut(),
