@@ -17,6 +17,9 @@ pub const FILES_MAX: usize = 100_000;
 pub const CHUNK_BYTES: usize = 1 << 20;
 /// Maximum inputs, outputs or volumes per lease.
 pub const PATHS_MAX: usize = 32;
+/// The main process of a workspace without a command. Supervisors recognise it by these words, which must not change.
+#[doc(hidden)]
+pub const IDLE_COMMAND: [&str; 3] = ["sh", "-c", "trap 'exit 0' TERM; read -r _"];
 /// Credentials for private registries, used but never shown to the workload.
 #[doc(hidden)]
 pub const REGISTRY_AUTH: &str = "REGISTRY_AUTH";

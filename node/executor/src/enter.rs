@@ -229,6 +229,8 @@ pub fn kill(run_dir: &Path, reason: &str) -> io::Result<()> {
     let identity = running(run_dir)?;
     // The disk may be full; the kill matters more.
     let _ = fs::write(run_dir.join(NOTICE_FILE), format!("holdfast: {reason}\n"));
+    // Otherwise the supervisor would keep a workspace's idle command from exiting.
+    procfs::signal(identity.pid, identity.start_ticks, rustix::process::Signal::INT);
     identity.group.kill();
     for (pid, stat) in procfs::descendants(identity.guard_pid)? {
         procfs::signal(pid, stat.start_ticks, rustix::process::Signal::KILL);
