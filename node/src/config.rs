@@ -12,7 +12,8 @@ use holdfast_api::Limits;
 pub use holdfast_cli::command::node_error::ConfigError;
 use holdfast_consensus::config::Profile;
 use holdfast_device::declared::Declaration;
-use holdfast_proto::id::Name;
+use holdfast_device::selection::{Selection, Variable};
+use holdfast_proto::id::{Name, NodeId};
 use ipnet::IpNet;
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer};
@@ -39,6 +40,7 @@ pub struct Config {
     /// The node's name, zone and addresses.
     pub node: NodeConfig,
     /// Devices.
+    #[serde(deserialize_with = "checked_devices")]
     pub devices: DeviceConfig,
     /// Scratch space, volumes, registries and CDI.
     pub workloads: holdfast_job::Config,
@@ -122,6 +124,8 @@ pub struct DeviceConfig {
     pub declared: Vec<Declaration>,
     /// Commands that program and reset declared devices.
     pub commands: Vec<holdfast_job::boards::Commands>,
+    /// Variables that select declared devices.
+    pub variables: Vec<Variable>,
     /// Names or paths of programs that may use GPUs outside leases.
     pub allowed_programs: Vec<PathBuf>,
     /// Offer GPUs whose NVLinks are down.
@@ -134,6 +138,13 @@ pub struct DeviceConfig {
     /// it.
     #[serde(skip)]
     pub model_hosts: Option<PathBuf>,
+}
+
+/// Rejects variables that do not match the declared devices, before the node creates or joins a cluster.
+fn checked_devices<'de, D: Deserializer<'de>>(deserializer: D) -> Result<DeviceConfig, D::Error> {
+    let devices = DeviceConfig::deserialize(deserializer)?;
+    Selection::new(NodeId(0), &devices.declared, &devices.variables).map_err(D::Error::custom)?;
+    Ok(devices)
 }
 
 /// The RDMA fabric.

@@ -15,10 +15,13 @@ use std::time::Duration;
 
 use holdfast_consensus::Outcome;
 use holdfast_device::condition::Condition;
+use holdfast_device::history::Incident;
 use holdfast_device::monitor::Gpus;
+use holdfast_device::selection::Selection;
+use holdfast_device::telemetry::task::SharedTelemetry;
 use holdfast_proto::check::CheckOutcome::{Failed, Inconclusive, Pending, Skipped};
 use holdfast_proto::command::{Command, by_node};
-use holdfast_proto::device::{Device, DeviceKind};
+use holdfast_proto::device::{Device, DeviceKind, Grade};
 use holdfast_proto::id::{DeviceId, LeaseId};
 use holdfast_proto::setting::Setting;
 use holdfast_proto::time::Span;
@@ -47,7 +50,9 @@ type Finished = (Check, Vec<DeviceId>, Option<Verdict>);
 pub struct Checks {
     shared: Shared,
     checks: Vec<Check>,
-    gpus: Option<Gpus>,
+    pub(crate) gpus: Option<Gpus>,
+    selection: Selection,
+    telemetry: Option<SharedTelemetry>,
     /// Holds the output of each check's last run, as `GPU/NAME.log`.
     pub logs: PathBuf,
     /// The GPUs on which a check's process may exist.
@@ -65,11 +70,21 @@ impl Checks {
             shared,
             checks,
             gpus,
+            selection: Selection::default(),
+            telemetry: None,
             logs,
             busy: watch::Sender::default(),
             orphans_killed: Arc::default(),
             unscheduled: watch::Sender::default(),
         }
+    }
+
+    /// Gives commands the variables of declared devices, and reports checks that hang to `telemetry`.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_devices(mut self, selection: Selection, telemetry: SharedTelemetry) -> Self {
+        (self.selection, self.telemetry) = (selection, Some(telemetry));
+        self
     }
 
     /// Starts checking the devices in `detected`. Returns the inventory to report, once each GPU is checked or withheld
@@ -319,11 +334,36 @@ impl Checks {
         if check.is_kernel() {
             // An index would select another GPU if CUDA cannot see this one.
             env.insert("CUDA_VISIBLE_DEVICES".to_owned(), env["HOLDFAST_DEVICES"].clone());
+        } else {
+            self.select_declared(devices, &mut env);
         }
         env
     }
 
+    fn select_declared(&self, devices: &[DeviceId], env: &mut BTreeMap<String, String>) {
+        let has_driver = self.gpus.as_ref().is_some_and(Gpus::has_driver);
+        self.selection.apply(devices, has_driver, env);
+    }
+
+    /// Counts a timeout against a GPU that ran the check alone. Retries, and a fault that is known already, do not count.
+    fn note_timeout(&self, check: &Check, devices: &[DeviceId]) {
+        let (Some(telemetry), &[device], state) = (&self.telemetry, devices, (self.shared.state)()) else {
+            return;
+        };
+        let slot = state.devices.get(&device);
+        if slot.is_some_and(|slot| state.passive_grade(slot) == Grade::Healthy)
+            && state.checks_of(device).all(|result| result.outcome != Failed)
+        {
+            telemetry
+                .lock()
+                .note(device, Incident::CheckTimeout(check.name.to_string()));
+        }
+    }
+
     async fn log(&self, check: &Check, devices: &[DeviceId], verdict: &Verdict) {
+        if verdict.timed_out {
+            self.note_timeout(check, devices);
+        }
         for device in devices {
             if matches!(verdict.outcome, Failed | Inconclusive) {
                 tracing::warn!(check = %check.name, %device, detail = verdict.detail, "GPU check failed");

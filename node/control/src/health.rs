@@ -1,57 +1,109 @@
 //! Watches this node's GPUs for risks and its leases for idleness, and reports changes.
 
-use std::collections::BTreeMap;
+mod store;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
 use std::time::Duration;
 
 use holdfast_consensus::clock::SKEW_MS_MAX;
 use holdfast_device::Sample;
-use holdfast_device::risk::{History, Signal, behind_peers};
+use holdfast_device::history::{History, Incident};
+use holdfast_device::risk::{Signal, behind_peers};
 use holdfast_device::telemetry::Telemetry;
 use holdfast_device::telemetry::task::SharedTelemetry;
 use holdfast_proto::command::by_node;
 use holdfast_proto::fleet::{FleetAction, HORIZON, NodeHealth, Risk};
-use holdfast_proto::id::{DeviceId, NodeId};
+use holdfast_proto::id::{DeviceId, Epoch, LeaseId, NodeId, TenantId};
 use holdfast_proto::lease::LeaseStatus;
+use holdfast_proto::telemetry::XID_UNCORRECTABLE;
 use holdfast_proto::time::Timestamp;
 use holdfast_proto::version;
 use holdfast_storage::machine::State;
 use holdfast_storage::machine::state::{Lease, Slot};
+use serde::{Deserialize, Serialize};
 
 use crate::context::Shared;
 
 const CHECK_INTERVAL_MS: u64 = 5_000;
+/// Trends are saved this often, and whatever changes a report is saved at once.
+const SAVE_INTERVAL_MS: u64 = 60_000;
 /// A score that has moved less than this is not worth a log entry.
 const SCORE_STEP: u8 = 10;
 /// Utilization thresholds in percent: a GPU is idle up to `IDLE_MAX`, and is compared with its peers from `BUSY_MIN`.
 const IDLE_MAX: u32 = 2;
 const BUSY_MIN: u32 = 90;
 
-#[derive(Default)]
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
 struct GpuTracker {
     history: History,
-    /// When its health grade last changed. Clearing a GPU resets its history.
+    /// When its health grade last changed.
     grade_changed_at: Timestamp,
+    /// Its last risk was a warning.
+    has_warned: bool,
     /// When it was last busy, or not measured.
-    last_busy_at: Timestamp,
+    #[serde(skip)]
+    last_busy_at: Option<Timestamp>,
+    /// Its users at the last check. A lease that hangs may be gone by the next.
+    #[serde(skip)]
+    users: Vec<User>,
 }
 
-#[derive(Default)]
-struct HealthMonitor(BTreeMap<DeviceId, GpuTracker>);
+/// A placement that holds a GPU.
+#[derive(Clone)]
+struct User {
+    lease: LeaseId,
+    epoch: Epoch,
+    tenant: TenantId,
+    /// The placement's GPUs on all nodes.
+    gpus: u32,
+}
+
+struct HealthMonitor {
+    gpus: BTreeMap<DeviceId, GpuTracker>,
+    /// When the monitor started, on the histories' clock.
+    started_ms: u64,
+    /// How far that clock is ahead of the boot clock.
+    offset_ms: u64,
+}
 
 /// Runs until it is dropped.
 pub async fn report(shared: Shared, telemetry: SharedTelemetry, maintainable: bool) {
-    let (mut monitor, mut last) = (HealthMonitor::default(), Timestamp(0));
+    report_with(shared, telemetry, maintainable, None).await;
+}
+
+/// As [`report`], and keeps the GPUs' histories in `file`.
+#[doc(hidden)]
+pub async fn report_with(shared: Shared, telemetry: SharedTelemetry, maintainable: bool, file: Option<PathBuf>) {
+    let (saved_ms, gpus) = file.as_deref().map(store::load).unwrap_or_default();
+    // The wall clock tells how long the daemon was down. Afterwards it is ignored, because it may jump.
+    let started_ms = saved_ms.max(shared.clock.wall_ms());
+    let offset_ms = started_ms.saturating_sub(telemetry.now_ms());
+    let mut monitor = HealthMonitor {
+        gpus,
+        started_ms,
+        offset_ms,
+    };
+    let (mut last, mut save_at_ms) = (Timestamp(0), 0);
     loop {
         let (state, now, now_ms) = ((shared.state)(), shared.replica.clock().time(), telemetry.now_ms());
         // A step of cluster time is not idle time.
         if std::mem::replace(&mut last, now).0.abs_diff(now.0) > CHECK_INTERVAL_MS + SKEW_MS_MAX {
-            monitor.0.values_mut().for_each(|tracker| tracker.last_busy_at = now);
+            monitor
+                .gpus
+                .values_mut()
+                .for_each(|tracker| tracker.last_busy_at = Some(now));
         }
-        monitor.observe(&state, shared.me, &telemetry.lock(), (now, now_ms));
-        let risks = monitor
-            .0
-            .iter()
-            .filter_map(|(device, tracker)| tracker.risk(*device, state.risk_of(*device), (now, now_ms)));
+        monitor.observe(&state, shared.me, &mut telemetry.lock(), (now, now_ms));
+        let history_ms = now_ms + offset_ms;
+        let risks = state.devices_of(shared.me).filter_map(|slot| {
+            let (device, tracker) = (slot.device.id, monitor.gpus.get_mut(&slot.device.id)?);
+            let risk = tracker.risk(device, state.risk_of(device), (now, history_ms));
+            tracker.has_warned = risk.as_ref().is_some_and(|risk| risk.warned.is_some());
+            risk
+        });
+        let risks = risks.collect();
         let leases = state.leases_on(shared.me).into_iter();
         let idle = leases.filter(|lease| {
             state
@@ -60,13 +112,20 @@ pub async fn report(shared: Shared, telemetry: SharedTelemetry, maintainable: bo
                 .is_some_and(|lease| monitor.is_idle(&state, shared.me, lease, now))
         });
         let health = NodeHealth {
-            risks: risks.collect(),
+            risks,
             idle: idle.collect(),
             maintainable,
         };
         let is_supported = state.cluster.level >= version::FLEET_HEALTH;
         let is_new = is_supported && health != state.health_of(shared.me).cloned().unwrap_or_default();
         drop(state);
+        if let Some(file) = file
+            .as_ref()
+            .filter(|_| !monitor.gpus.is_empty() && (is_new || now_ms >= save_at_ms))
+        {
+            store::save(file.clone(), history_ms, &monitor.gpus).await;
+            save_at_ms = now_ms + SAVE_INTERVAL_MS;
+        }
         if is_new {
             let outcome = shared
                 .propose
@@ -85,7 +144,73 @@ pub async fn report(shared: Shared, telemetry: SharedTelemetry, maintainable: bo
 }
 
 impl HealthMonitor {
-    fn observe(&mut self, state: &State, node: NodeId, telemetry: &Telemetry, (now, now_ms): (Timestamp, u64)) {
+    fn observe(&mut self, state: &State, node: NodeId, telemetry: &mut Telemetry, (now, now_ms): (Timestamp, u64)) {
+        // After a restart the state may lack this node's GPUs for a moment, so only one that has moved is dropped.
+        self.gpus
+            .retain(|device, _| state.devices.get(device).is_none_or(|slot| slot.node == node));
+        for slot in state.devices_of(node) {
+            self.observe_incidents(state, slot, telemetry, (now, now_ms));
+        }
+        self.observe_samples(state, node, telemetry, (now, now_ms));
+    }
+
+    fn observe_incidents(
+        &mut self,
+        state: &State,
+        slot: &Slot,
+        telemetry: &mut Telemetry,
+        (now, now_ms): (Timestamp, u64),
+    ) {
+        let (device, history_ms) = (slot.device.id, now_ms + self.offset_ms);
+        let tracker = self.gpus.entry(device).or_default();
+        let history = &mut tracker.history;
+        history.expire(history_ms);
+        // Only `gpu clear` both grades a GPU and removes its risk.
+        if slot.since > tracker.grade_changed_at && tracker.has_warned && state.risk_of(device).is_none() {
+            history.clear_warning(history_ms);
+        }
+        tracker.grade_changed_at = slot.since;
+        if let Some(at_ms) = history
+            .last_xid(XID_UNCORRECTABLE)
+            .filter(|at_ms| *at_ms < self.started_ms)
+        {
+            telemetry.recall_memory_error(device, history_ms - at_ms);
+        }
+        let mut users = std::mem::replace(&mut tracker.users, users_of(state, device));
+        users.extend(tracker.users.iter().cloned());
+        for incident in telemetry.take_incidents(device) {
+            history.add_incident(
+                history_ms,
+                incident,
+                users.iter().map(|user| user.tenant.clone()).collect(),
+            );
+        }
+        for User {
+            lease,
+            epoch,
+            tenant,
+            gpus,
+        } in users
+        {
+            let stall = state.lease_fields(lease).stall.as_ref();
+            let Some(since) = stall.and_then(|stall| stall.since.filter(|_| stall.epoch == epoch)) else {
+                continue;
+            };
+            // A job that sleeps, or waits for its data, says nothing about the GPU.
+            let from_ms = now_ms.saturating_sub(now.since(since).0);
+            let samples = telemetry.recent(device).filter(|(at_ms, _)| *at_ms > from_ms);
+            let (idle, busy): (Vec<_>, Vec<_>) = samples.partition(|(_, sample)| is_idle(sample));
+            if busy.len() > idle.len() {
+                history.add_incident(
+                    history_ms,
+                    Incident::Stall { lease, since, gpus },
+                    BTreeSet::from([tenant]),
+                );
+            }
+        }
+    }
+
+    fn observe_samples(&mut self, state: &State, node: NodeId, telemetry: &Telemetry, (now, now_ms): (Timestamp, u64)) {
         let fresh_sample = |slot: &Slot| {
             telemetry
                 .newest(slot.device.id)
@@ -101,29 +226,16 @@ impl HealthMonitor {
                 .filter(|_| is_busy)
                 .map(|(celsius, mhz)| (f64::from(celsius), f64::from(mhz)))
         };
-        self.0
-            .retain(|device, _| state.devices.get(device).is_some_and(|slot| slot.node == node));
         for slot in state.devices_of(node) {
-            let tracker = self.0.entry(slot.device.id).or_insert_with(|| GpuTracker {
-                last_busy_at: now,
-                ..GpuTracker::default()
-            });
-            if std::mem::replace(&mut tracker.grade_changed_at, slot.since) != slot.since
-                && state.risk_of(slot.device.id).is_none()
-            {
-                tracker.history = History::default();
-            }
+            let tracker = self.gpus.entry(slot.device.id).or_default();
             let mut recent = telemetry
                 .recent(slot.device.id)
                 .filter(|(at_ms, _)| at_ms + 2 * CHECK_INTERVAL_MS >= now_ms);
-            let is_idle = recent.all(|(_, sample)| {
-                sample
-                    .utilisation_percent
-                    .as_ref()
-                    .is_ok_and(|percent| *percent <= IDLE_MAX)
-            });
-            if !is_idle || fresh_sample(slot).is_none() {
-                tracker.last_busy_at = now;
+            if !recent.all(|(_, sample)| is_idle(sample))
+                || fresh_sample(slot).is_none()
+                || tracker.last_busy_at.is_none()
+            {
+                tracker.last_busy_at = Some(now);
             }
             let Some((at_ms, sample)) = fresh_sample(slot) else {
                 continue;
@@ -140,7 +252,7 @@ impl HealthMonitor {
                 .chain(compared)
                 .chain(telemetry.ambient.link_errors.map(|count| (Signal::Link, count)))
             {
-                tracker.history.add(at_ms, signal, reading);
+                tracker.history.add_reading(at_ms + self.offset_ms, signal, reading);
             }
         }
     }
@@ -158,13 +270,33 @@ impl HealthMonitor {
             .zip(state.health_policy().idle_warn_ms)
             .is_some_and(|(member, after_ms)| {
                 let is_idle = |device| {
-                    self.0
-                        .get(device)
-                        .is_some_and(|tracker| now.since(tracker.last_busy_at.max(lease.since)).0 >= after_ms)
+                    let last_busy_at = self.gpus.get(device).and_then(|tracker| tracker.last_busy_at);
+                    last_busy_at.is_some_and(|at| now.since(at.max(lease.since)).0 >= after_ms)
                 };
                 !member.allocation.devices.is_empty() && member.allocation.devices.iter().all(is_idle)
             })
     }
+}
+
+fn is_idle(sample: &Sample) -> bool {
+    sample
+        .utilisation_percent
+        .as_ref()
+        .is_ok_and(|percent| *percent <= IDLE_MAX)
+}
+
+fn users_of(state: &State, device: DeviceId) -> Vec<User> {
+    let users = state.holders(device).into_iter().filter_map(|holder| {
+        let lease = state.leases.get(&holder.lease)?;
+        let members = lease.placement.iter().flat_map(|placement| &placement.members);
+        Some(User {
+            lease: holder.lease,
+            epoch: holder.epoch,
+            tenant: lease.requested.tenant.clone(),
+            gpus: members.map(|member| member.allocation.devices.len() as u32).sum(),
+        })
+    });
+    users.collect()
 }
 
 fn readings(sample: &Sample) -> impl Iterator<Item = (Signal, f64)> {
@@ -201,24 +333,30 @@ fn readings(sample: &Sample) -> impl Iterator<Item = (Signal, f64)> {
 impl GpuTracker {
     /// Returns the risk to report; `known` is the one in the state.
     fn risk(&self, device: DeviceId, known: Option<&Risk>, (now, now_ms): (Timestamp, u64)) -> Option<Risk> {
-        let findings = self.history.findings(now_ms);
+        let mut findings = self.history.incident_findings();
+        let lists_incidents = known.is_some_and(|known| findings.iter().all(|one| known.evidence.contains(&one.text)));
+        findings.extend(self.history.trend_findings(now_ms));
+        findings.sort_by_key(|finding| std::cmp::Reverse(finding.score));
         let (score, warns) = findings.first().map_or((0, false), |first| (first.score, first.warns));
-        match known {
-            // Errors stop when a lease moves away, so keep a warning for `HORIZON`, even across a daemon restart.
-            Some(known)
-                if known.warned.is_some_and(|warned| now.since(warned) < HORIZON)
-                    && score < known.score + SCORE_STEP =>
+        let evidence = findings.into_iter().map(|finding| finding.text);
+        // Errors stop when a lease moves away, so keep a warning for `HORIZON`.
+        let warning = known.filter(|known| known.warned.is_some_and(|warned| now.since(warned) < HORIZON));
+        match (warning, known) {
+            (Some(known), _) if lists_incidents && score < known.score + SCORE_STEP => Some(known.clone()),
+            (Some(known), _) if !warns => Some(Risk {
+                evidence: known.evidence.iter().take(1).cloned().chain(evidence).collect(),
+                ..known.clone()
+            }),
+            (_, Some(known))
+                if known.warned.is_none() && !warns && lists_incidents && score.abs_diff(known.score) < SCORE_STEP =>
             {
-                Some(known.clone())
-            }
-            Some(known) if known.warned.is_none() && !warns && score.abs_diff(known.score) < SCORE_STEP => {
                 Some(known.clone())
             }
             _ => (score > 0).then(|| Risk {
                 device,
                 score,
                 warned: warns.then_some(now),
-                evidence: findings.into_iter().map(|finding| finding.text).collect(),
+                evidence: evidence.collect(),
             }),
         }
     }

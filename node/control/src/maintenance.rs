@@ -1,6 +1,9 @@
-//! This node's part of rolling maintenance: its command, its reboot, the active checks and `holdfast doctor`.
+//! This node's part of rolling maintenance: its command, its reboot, the active checks, `holdfast doctor` and a count of
+//! its GPUs.
 //!
 //! A durable marker records each stage before it begins, so that neither the command nor the reboot is repeated after a restart.
+
+mod capacity;
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -17,11 +20,17 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use tokio::process::Command;
 
+use self::capacity::Capacity;
 use crate::check::Checks;
 use crate::context::Shared;
 use crate::script;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// The node's capacity is back once this many polls in a row show it. Containers are probed every five seconds, and a
+/// hung GPU takes four to notice.
+const STEADY_POLLS: u32 = 6;
+/// Time for the driver to find the GPUs, which is slow without persistence mode.
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(40);
 
 /// The `[maintenance]` table of the node's configuration. Commands run in `sh`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
@@ -60,9 +69,16 @@ impl Task {
     /// As [`Self::run`], and a node must also pass `checks`.
     #[doc(hidden)]
     pub async fn run_with(self, checks: Option<Checks>) {
-        let checks = checks.as_ref();
+        let (checks, mut has_run) = (checks.as_ref(), false);
         loop {
             tokio::time::sleep(aligned(POLL_INTERVAL)).await;
+            // By now the node is in service, or needs its driver closed for the repair.
+            if let Some(gpus) = checks
+                .and_then(|checks| checks.gpus.as_ref())
+                .filter(|_| std::mem::take(&mut has_run))
+            {
+                gpus.reopen(false);
+            }
             // After a restart, the applied state may be stale, so confirm it with a linearizable read.
             if self.active_run().is_none() || self.shared.replica.linearize().await.is_err() {
                 continue;
@@ -70,6 +86,7 @@ impl Task {
             let Some((run, limit)) = self.active_run() else {
                 continue;
             };
+            has_run = true;
             let marked = std::fs::read(&self.marker)
                 .ok()
                 .and_then(|bytes| serde_json::from_slice::<(u64, Stage)>(&bytes).ok());
@@ -116,6 +133,7 @@ impl Task {
             .command
             .as_ref()
             .ok_or("the node has no maintenance command")?;
+        self.capacity()?;
         drop(std::fs::remove_file(self.exit_file()));
         self.write_marker(run, &Stage::Begun)?;
         for (name, script) in [("command", command)]
@@ -148,6 +166,34 @@ impl Task {
         self.check(limit, checks).await
     }
 
+    /// Returns what the node offered before this drain, and records it on the first call.
+    fn capacity(&self) -> Result<Capacity, String> {
+        let (state, file) = ((self.shared.state)(), self.marker.with_extension("capacity"));
+        let since = state.drains.get(&self.shared.me).ok_or("it was uncordoned")?.since;
+        let recorded = std::fs::read(&file).ok();
+        let recorded = recorded.and_then(|bytes| serde_json::from_slice::<Capacity>(&bytes).ok());
+        if let Some(capacity) = recorded.filter(|capacity| capacity.drained_since == since) {
+            return Ok(capacity);
+        }
+        let capacity = Capacity::before(&state, self.shared.me, since);
+        write_durably(&file, serde_json::json!(capacity).to_string().as_bytes(), 0o600)
+            .map_err(|error| format!("cannot record the progress: {error}"))?;
+        Ok(capacity)
+    }
+
+    /// Waits until the node offers as much as it did.
+    async fn check_capacity(&self, limit: Duration, checks: Option<&Checks>) -> Result<(), String> {
+        let (capacity, timeout) = (self.capacity()?, RECOVERY_TIMEOUT.min(limit / 2));
+        // Compare containers while NVML is still closed, as it was before. `doctor` has tried them with the GPUs.
+        if !capacity.features.is_empty() {
+            settle(timeout, || capacity.lost_containers(&self.shared.host.borrow())).await?;
+        }
+        if let Some(gpus) = checks.and_then(|checks| checks.gpus.as_ref()) {
+            gpus.reopen(true);
+        }
+        settle(timeout, || capacity.lost_gpus(&(self.shared.state)(), self.shared.me)).await
+    }
+
     fn exit_file(&self) -> PathBuf {
         self.marker.with_extension("exit")
     }
@@ -176,7 +222,8 @@ impl Task {
             }) {
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
-            return Ok(());
+            let lost = self.check_capacity(limit, checks).await;
+            return lost.map_err(|what| format!("{what}; repair that, or uncordon the node to accept it"));
         };
         let report: Value = output
             .lines()
@@ -197,6 +244,19 @@ impl Task {
             }
         ))
     }
+}
+
+/// Waits until there is steadily no `problem`, or returns the one that is left after `timeout`.
+async fn settle(timeout: Duration, problem: impl Fn() -> Option<String>) -> Result<(), String> {
+    let wait = async {
+        let mut steady = 0;
+        while steady < STEADY_POLLS {
+            tokio::time::sleep(POLL_INTERVAL).await;
+            steady = if problem().is_some() { 0 } else { steady + 1 };
+        }
+    };
+    let settled = tokio::time::timeout(timeout, wait).await;
+    settled.or_else(|_| problem().map_or(Ok(()), Err))
 }
 
 #[cfg(test)]

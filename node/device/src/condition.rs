@@ -5,6 +5,8 @@ use holdfast_proto::device::Grade;
 /// Stored format: a restarted or upgraded daemon recognizes the grades that it may lift by these prefixes.
 const DRIVER: &str = holdfast_proto::telemetry::DRIVER_FAULT;
 const IN_USE: &str = "in use outside a lease: ";
+/// The driver problem of a GPU whose calls do not return.
+pub(crate) const HUNG: &str = "not responding";
 
 /// A reason not to schedule a GPU. Each clears once it is no longer observed, except `Reset`, which an operator clears.
 #[derive(Debug, Clone, PartialEq, Eq)]

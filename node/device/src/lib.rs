@@ -18,11 +18,15 @@ pub mod declared;
 #[doc(hidden)]
 pub mod fabric;
 #[doc(hidden)]
+pub mod history;
+#[doc(hidden)]
 pub mod monitor;
 pub mod nvml;
 #[doc(hidden)]
 pub mod risk;
 pub mod script;
+#[doc(hidden)]
+pub mod selection;
 #[doc(hidden)]
 pub mod sensors;
 pub mod sim;

@@ -40,6 +40,7 @@ enum Input {
     Probe(u64, Message),
     Refresh,
     Exempt(DeviceId, bool),
+    Reopen(bool),
 }
 
 /// The monitor's inputs and outputs. The monitor stops when `inventory` has no receiver left.
@@ -91,6 +92,7 @@ impl Gpus {
             backoff_ms: 0,
             sample_due_ms: BTreeMap::new(),
             exempt: BTreeSet::new(),
+            is_reopened: false,
         };
         thread::Builder::new()
             .name("devices".to_owned())
@@ -109,6 +111,18 @@ impl Gpus {
         for device in devices {
             let _ = self.inputs.send(Input::Exempt(*device, is_exempt));
         }
+    }
+
+    /// Starts or stops watching the GPUs although the node is drained.
+    pub fn reopen(&self, is_reopened: bool) {
+        let _ = self.inputs.send(Input::Reopen(is_reopened));
+    }
+
+    /// Whether the host may have NVIDIA's driver, working or not.
+    pub fn has_driver(&self) -> bool {
+        let view = self.view.borrow();
+        let problem = view.as_ref().and_then(|view| view.problem.as_ref());
+        problem.is_none_or(|problem| !problem.starts_with(crate::nvml::NOT_INSTALLED))
     }
 
     /// Waits until discovery has finished or missed its deadline.
@@ -172,6 +186,7 @@ struct Monitor {
     /// By NVML index. Samples requested for launches must not speed up the health checks, which count samples.
     sample_due_ms: BTreeMap<u32, u64>,
     exempt: BTreeSet<DeviceId>,
+    is_reopened: bool,
 }
 
 impl Monitor {
@@ -188,6 +203,7 @@ impl Monitor {
                     Input::Refresh => refresh = true,
                     Input::Exempt(device, true) => drop(self.exempt.insert(device)),
                     Input::Exempt(device, false) => drop(self.exempt.remove(&device)),
+                    Input::Reopen(is_reopened) => self.is_reopened = is_reopened,
                 }
             }
             let now_ms = OsClock.boot_ms();
@@ -209,11 +225,8 @@ impl Monitor {
 
     fn supervise(&mut self, now_ms: u64, state: &State) {
         self.stopping.retain(|reader| !reader.is_finished());
-        if state
-            .drains
-            .get(&self.wiring.node)
-            .is_some_and(|drain| drain.drained.is_some())
-        {
+        let drain = state.drains.get(&self.wiring.node);
+        if !self.is_reopened && drain.is_some_and(|drain| drain.drained.is_some()) {
             // An open NVML handle blocks GPU resets, MIG changes and unloading the driver.
             self.backoff_ms = 0;
             self.receive(
@@ -284,7 +297,8 @@ impl Monitor {
         if let Message::Status { status: Ok(status), .. } = &mut message
             && self.wiring.ignore_nvlinks
         {
-            (status.links, status.fabric) = (Links::default(), None);
+            status.links = Links::default();
+            status.fabric.take_if(|fabric| fabric.problem().is_some());
         }
         let found = matches!(message, Message::Found(_));
         let Wiring {

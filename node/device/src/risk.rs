@@ -9,6 +9,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use holdfast_proto::fleet::HORIZON;
+use serde::{Deserialize, Serialize};
 
 const HOUR_MS: f64 = 3_600_000.0;
 const BUCKET_MS: [u64; 4] = [5_000, 60_000, 600_000, 7_200_000];
@@ -22,11 +23,11 @@ const TREND_MIN: f64 = 0.75;
 /// A level is reported as evidence once it is this fraction of the way from normal to the limit.
 const EVIDENCE_LEVEL_MIN: f64 = 0.25;
 /// Scores from here on are warnings.
-const WARNING_SCORE: f64 = 70.0;
-const EVIDENCE_SCORE_MAX: f64 = 60.0;
+pub(crate) const WARNING_SCORE: f64 = 70.0;
+pub(crate) const EVIDENCE_SCORE_MAX: f64 = 60.0;
 
 /// A monitored health metric.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Signal {
     /// A counter of corrected ECC errors.
     Ecc,
@@ -71,7 +72,7 @@ impl Signal {
 }
 
 /// The means of consecutive buckets, each with its number.
-#[derive(Debug, Default)]
+#[derive(Debug, Default, Serialize, Deserialize)]
 struct Scale {
     closed: VecDeque<(u64, f64)>,
     /// The number, weighted sum and weight of the bucket that is filling.
@@ -126,7 +127,7 @@ impl Scale {
     }
 }
 
-#[derive(Debug, Default)]
+#[derive(Debug, Default, Serialize, Deserialize)]
 struct Series {
     /// Values are fractions of the way from normal to the limit.
     scales: [Scale; 4],
@@ -145,11 +146,22 @@ pub struct Finding {
     pub text: String,
 }
 
-/// One GPU's recent readings.
-#[derive(Debug, Default)]
-pub struct History(BTreeMap<Signal, Series>);
+impl Finding {
+    /// Takes away its warning.
+    pub(crate) fn into_evidence(self) -> Self {
+        Self {
+            score: self.score.min(EVIDENCE_SCORE_MAX as u8),
+            warns: false,
+            ..self
+        }
+    }
+}
 
-impl History {
+/// One GPU's recent readings.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub struct Trends(BTreeMap<Signal, Series>);
+
+impl Trends {
     /// Records a reading. Callers skip unknown readings.
     pub fn add(&mut self, now_ms: u64, signal: Signal, reading: f64) {
         let (series, (.., normal, limit)) = (self.0.entry(signal).or_default(), signal.describe());
@@ -238,7 +250,7 @@ mod tests {
 
     /// Feeds a reading each minute, and returns the first warning with its hour.
     fn first_warning(signal: Signal, hours: u64, mut reading: impl FnMut(f64) -> Option<f64>) -> Option<(u64, String)> {
-        let mut history = History::default();
+        let mut history = Trends::default();
         (0..hours * 60).find_map(|minute| {
             reading(minute as f64 / 60.0)
                 .into_iter()
@@ -279,7 +291,7 @@ mod tests {
     #[test]
     fn a_steady_reading_past_its_limit_is_evidence_within_a_minute_and_warns_within_two_hours() {
         for (signal, reading) in [(Signal::Coolant, [58.0, 0.0]), (Signal::Ecc, [0.0, 10.0])] {
-            let mut history = History::default();
+            let mut history = Trends::default();
             let mut finding_after = |seconds: std::ops::Range<u64>| {
                 for second in seconds.clone().step_by(5) {
                     history.add(second * 1_000, signal, reading[0] + reading[1] * second as f64);

@@ -17,13 +17,14 @@ use std::collections::BTreeMap;
 
 use holdfast_proto::device::{Device, Grade};
 use holdfast_proto::id::DeviceId;
-use holdfast_proto::telemetry::{HealthEdge, Rollup};
+use holdfast_proto::telemetry::{DRIVER_FAULT, HealthEdge, Rollup};
 use holdfast_storage::machine::state::Slot;
 
 use self::health::HealthTracker;
 use self::ring::Ring;
 use self::rollup::RollupBuilder;
 use crate::condition::Condition;
+use crate::history::{INCIDENTS_MAX, Incident};
 use crate::nvml::view::DiscoveredGpu;
 use crate::sensors::Ambient;
 use crate::{DeviceEvent, DeviceFault, DeviceSample, Sample};
@@ -54,6 +55,9 @@ struct GpuTelemetry {
     last_xid: u32,
     /// The health state (`Grade`) last proposed to the log, and when.
     proposed: Option<(Grade, u64)>,
+    was_hung: bool,
+    /// Those that its history has yet to take.
+    incidents: Vec<Incident>,
 }
 
 /// A node's telemetry.
@@ -177,6 +181,7 @@ impl Telemetry {
     /// Returns the health transitions to propose. `applied` looks up a GPU's grade in the applied state; GPUs that are
     /// not registered yet are skipped.
     pub fn due_edges(&mut self, now_ms: u64, applied: impl Fn(DeviceId) -> Option<Grade>) -> Vec<HealthEdge> {
+        self.note_hangs();
         let mut transitions = Vec::new();
         for (id, gpu) in &mut self.gpus {
             let Some(applied) = applied(*id) else { continue };
@@ -188,10 +193,50 @@ impl Telemetry {
             if gpu.proposed.is_some_and(in_flight) || !take_token(&mut self.bucket_full_ms, now_ms) {
                 continue;
             }
-            gpu.proposed = Some((transition.grade, now_ms));
+            let before = gpu.proposed.replace((transition.grade, now_ms));
+            if transition.grade > applied && before.is_none_or(|(grade, _)| grade != transition.grade) {
+                gpu.note_fault(transition.clone());
+            }
             transitions.push(transition);
         }
         transitions
+    }
+
+    /// Notes each GPU that has begun to hang. If the others fell silent with it, the driver or the host is at fault.
+    fn note_hangs(&mut self) {
+        let sampled_ms = |gpu: &GpuTelemetry| gpu.ring.newest().map(|(at_ms, _)| at_ms);
+        let is_alone = self.gpus.values().filter_map(sampled_ms).count() == 1;
+        let latest_ms = self.gpus.values().filter_map(sampled_ms).max().unwrap_or(0);
+        for gpu in self.gpus.values_mut() {
+            let was_hung = std::mem::replace(&mut gpu.was_hung, gpu.health.is_hung());
+            let is_own = |own_ms| is_alone || latest_ms >= own_ms + 2 * SAMPLE_PERIOD_MS;
+            if gpu.was_hung && !was_hung && sampled_ms(gpu).is_some_and(is_own) {
+                gpu.note(Incident::Unresponsive);
+            }
+        }
+    }
+
+    /// Notes an incident that was observed elsewhere.
+    #[doc(hidden)]
+    pub fn note(&mut self, device: DeviceId, incident: Incident) {
+        if let Some(gpu) = self.gpus.get_mut(&device) {
+            gpu.note(incident);
+        }
+    }
+
+    /// Returns a GPU's incidents since the last call.
+    #[doc(hidden)]
+    pub fn take_incidents(&mut self, device: DeviceId) -> Vec<Incident> {
+        let gpu = self.gpus.get_mut(&device);
+        gpu.map(|gpu| std::mem::take(&mut gpu.incidents)).unwrap_or_default()
+    }
+
+    /// Recalls an uncorrectable memory error from before this daemon started.
+    #[doc(hidden)]
+    pub fn recall_memory_error(&mut self, device: DeviceId, age_ms: u64) {
+        if let Some(gpu) = self.gpus.get_mut(&device) {
+            gpu.health.resume_probation(age_ms / SAMPLE_PERIOD_MS);
+        }
     }
 
     /// Returns a GPU's buffered samples with their boot-clock times, oldest first.
@@ -222,6 +267,22 @@ impl GpuTelemetry {
             xids: BTreeMap::new(),
             last_xid: 0,
             proposed: None,
+            was_hung: false,
+            incidents: Vec::new(),
+        }
+    }
+
+    fn note(&mut self, incident: Incident) {
+        if self.incidents.len() < INCIDENTS_MAX {
+            self.incidents.push(incident);
+        }
+    }
+
+    /// Notes a transition that is the GPU's own fault. Leftover processes and the host's driver are not.
+    fn note_fault(&mut self, HealthEdge { grade, xid, reason, .. }: HealthEdge) {
+        let is_hang = grade == Grade::Suspect && xid.is_none() && self.health.is_hung();
+        if grade != Grade::Dirty && !is_hang && !reason.starts_with(DRIVER_FAULT) {
+            self.note(Incident::Fault { xid, reason });
         }
     }
 }

@@ -12,6 +12,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use holdfast_device::monitor::Gpus;
+use holdfast_device::selection::Selection;
 use holdfast_proto::command::Command;
 use holdfast_proto::event::NodeWork;
 use holdfast_proto::id::{Attempt, Fence, Incarnation, LeaseId};
@@ -129,6 +130,9 @@ pub struct Core<P> {
     /// Resolves CUDA indexes at launch; `None` with simulated devices.
     #[doc(hidden)]
     pub gpus: Option<Gpus>,
+    /// The variables that select declared devices.
+    #[doc(hidden)]
+    pub selection: Selection,
 }
 
 impl<P: Processes> Core<P> {
@@ -185,6 +189,7 @@ impl<P: Processes> Core<P> {
             orphans: Vec::new(),
             next_scan_ms: 0,
             gpus: None,
+            selection: Selection::default(),
         })
     }
 

@@ -12,6 +12,7 @@ use holdfast_control::{health, maintenance, sensors, stall};
 use holdfast_device::DeviceProbe;
 use holdfast_device::declared::DeclaredProbe;
 use holdfast_device::monitor::{Gpus, Wiring};
+use holdfast_device::selection::Selection;
 use holdfast_device::sim::{SimDevices, SimSpec};
 use holdfast_device::telemetry::task::{Sampler, SharedTelemetry};
 use holdfast_executor::worker::BusyDevices;
@@ -30,6 +31,7 @@ const RESERVED_MEMORY_DIVISOR: u64 = 8;
 /// The devices of this node.
 pub(super) struct Devices {
     pub(super) checks: Checks,
+    pub(super) selection: Selection,
     telemetry: SharedTelemetry,
     inventory: watch::Receiver<Vec<Device>>,
     /// Exactly one of these two samples the devices.
@@ -76,6 +78,8 @@ impl Devices {
 pub(super) fn start(setup: &NodeSetup, shared: &Shared) -> io::Result<Devices> {
     let telemetry = SharedTelemetry::new(shared.clock.clone());
     let (config, simulate) = (&setup.config, setup.simulate.as_ref());
+    let selection =
+        Selection::new(shared.me, &config.devices.declared, &config.devices.variables).map_err(io::Error::other)?;
     let no_devices = SimSpec { groups: Vec::new() };
     let sim_devices = SimDevices::new(shared.me, simulate.unwrap_or(&no_devices), setup.script.clone());
     let mut probe = DeclaredProbe::new(sim_devices.clone(), shared.me, &config.devices.declared);
@@ -112,7 +116,9 @@ pub(super) fn start(setup: &NodeSetup, shared: &Shared) -> io::Result<Devices> {
             config.checks.clone(),
             gpus.clone(),
             config.data.join("checks"),
-        ),
+        )
+        .with_devices(selection.clone(), telemetry.clone()),
+        selection,
         telemetry,
         inventory,
         gpus,
@@ -168,10 +174,11 @@ pub(super) fn report(config: &Config, devices: &Devices, shared: &Shared) {
 fn watch_health(config: &Config, devices: &Devices, shared: &Shared) {
     let has_maintenance_command = config.maintenance.command.is_some();
     tokio::spawn(sensors::poll(config.sensors.clone(), devices.telemetry()));
-    tokio::spawn(health::report(
+    tokio::spawn(health::report_with(
         shared.clone(),
         devices.telemetry(),
         has_maintenance_command,
+        Some(config.data.join("gpu-history.json")),
     ));
     let runs = config.data.join("executor");
     tokio::spawn(stall::report(shared.clone(), devices.telemetry(), runs));

@@ -106,7 +106,7 @@ pub(super) fn start_executor(
         journal,
     )
     .map_err(|error| failed(&error))?;
-    core.gpus = devices.gpus();
+    (core.gpus, core.selection) = (devices.gpus(), devices.selection.clone());
     // A planned restart extends the workloads' fencing deadlines. Below this cluster version, the leader drops that
     // extension as soon as this daemon registers, so `cap_deadlines` first cuts them back to one node lease TTL.
     if (shared.state)().cluster.level < RESILIENCE {

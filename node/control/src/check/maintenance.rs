@@ -48,6 +48,7 @@ impl Checks {
                     env.extend(
                         ["CUDA_VISIBLE_DEVICES", "HOLDFAST_DEVICES"].map(|name| (name.to_owned(), uuids.clone())),
                     );
+                    self.select_declared(devices, &mut env);
                     self.run_command(check, devices, env).await?;
                 }
             }

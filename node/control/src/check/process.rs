@@ -38,6 +38,7 @@ pub(super) struct Verdict {
     pub(super) outcome: CheckOutcome,
     pub(super) detail: String,
     pub(super) output: String,
+    pub(super) timed_out: bool,
 }
 
 /// Runs a check until it exits, times out or is preempted. A preempted check has no verdict.
@@ -132,6 +133,7 @@ async fn read_tail(mut pipe: pipe::Receiver, output: &mut Vec<u8>) {
 /// `status` is `Ok(None)` after a timeout.
 fn interpret_exit(check: &Check, status: io::Result<Option<ExitStatus>>, output: &[u8]) -> Verdict {
     let output = String::from_utf8_lossy(output).into_owned();
+    let timed_out = matches!(status, Ok(None));
     // The codes follow the shell: 128 plus the signal, 124 for a timeout and 126 if it cannot run.
     let (code, exit_summary) = match status {
         Ok(Some(status)) => {
@@ -165,6 +167,7 @@ fn interpret_exit(check: &Check, status: io::Result<Option<ExitStatus>>, output:
         outcome,
         detail,
         output,
+        timed_out,
     }
 }
 

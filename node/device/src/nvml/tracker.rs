@@ -9,7 +9,7 @@ use holdfast_proto::id::{DeviceId, Name};
 use super::protocol::{Driver, Fabric, Gpu, Links, Message, Status, Unit, Usage};
 use super::topology;
 use super::view::{DiscoveredGpu, View};
-use crate::condition::Condition;
+use crate::condition::{Condition, HUNG};
 use crate::{DeviceFault, catalog};
 
 /// Foreign use (processes or memory on a GPU that belong to no lease) must last this long to count, because the driver
@@ -154,7 +154,7 @@ impl Tracker {
         match &entry.fault {
             Some(DeviceFault::Driver(error)) => Some(error.clone()),
             Some(DeviceFault::Lost) => Some("fallen off the bus".to_owned()),
-            _ if self.is_hung(entry, now_ms) => Some("not responding".to_owned()),
+            _ if self.is_hung(entry, now_ms) => Some(HUNG.to_owned()),
             _ => entry.node_problem.clone(),
         }
     }

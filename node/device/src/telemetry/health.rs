@@ -12,7 +12,7 @@ use holdfast_proto::telemetry::{HealthEdge, XID_CONTAINED, XID_UNCORRECTABLE};
 use holdfast_storage::machine::state::Slot;
 
 use super::xid::{self, XidClass};
-use crate::condition::Condition;
+use crate::condition::{Condition, HUNG};
 use crate::{DeviceFault, Sample, catalog};
 
 /// Consecutive failed samples after which a GPU is suspect and gets no new leases.
@@ -57,6 +57,8 @@ pub struct HealthTracker {
     pub(super) slowdown_c: i32,
     /// The current [`Condition`].
     condition: Option<Finding>,
+    /// That condition is a hang.
+    is_unresponsive: bool,
     /// The most severe fault that only an operator can clear.
     latched: Option<Finding>,
     /// A fault in recent readings, which clears by itself.
@@ -82,6 +84,7 @@ impl HealthTracker {
         Self {
             slowdown_c: known.map_or(SLOWDOWN_C_DEFAULT, |model| model.slowdown_c),
             condition: None,
+            is_unresponsive: false,
             latched: None,
             transient: None,
             last_fault_ms: None,
@@ -126,10 +129,21 @@ impl HealthTracker {
     }
 
     pub(super) fn set_condition(&mut self, condition: Option<&Condition>) {
+        self.is_unresponsive = matches!(condition, Some(Condition::Driver(problem)) if problem == HUNG);
         self.condition = condition.map(|condition| without_xid(condition.grade(), condition.reason()));
         if let Some(reset) = self.condition.take_if(|finding| finding.grade == Grade::Quarantined) {
             self.escalate(reset);
         }
+    }
+
+    pub(super) fn is_hung(&self) -> bool {
+        self.is_unresponsive || self.missed >= MISSED_SAMPLES
+    }
+
+    /// Continues the probation after an uncorrectable error that an earlier daemon saw `age` samples ago.
+    pub(super) fn resume_probation(&mut self, age: u64) {
+        let left = PROBATION_SAMPLES.saturating_sub(u32::try_from(age).unwrap_or(u32::MAX));
+        self.containment.probation = self.containment.probation.max(left);
     }
 
     /// Adopts a stored grade that this node set, possibly before a restart.
@@ -304,7 +318,7 @@ impl HealthTracker {
         }
         let (wanted, _) = self.verdict();
         if applied < wanted && self.agreed == Some(wanted) {
-            // The log had our grade and now has a better one, so an operator cleared the GPU. Forget past faults; the
+            // The log had our grade and now has a better one, so an operator cleared the GPU. Lift its faults; the
             // next sample detects any that persist.
             self.clear();
         }
@@ -335,7 +349,15 @@ impl HealthTracker {
 
     fn clear(&mut self) {
         self.latched = None;
-        self.containment = Containment::default();
+        // An error that was cleared has still happened.
+        let probation = match self.containment.pending {
+            Some(_) => PROBATION_SAMPLES,
+            None => self.containment.probation,
+        };
+        self.containment = Containment {
+            probation,
+            ..Containment::default()
+        };
         self.transient = None;
         self.missed = 0;
         self.hot = 0;

@@ -222,3 +222,29 @@ fn a_hung_probe_makes_all_gpus_suspect() {
         "three periods, after the first was found to be late"
     );
 }
+
+#[test]
+fn a_fault_or_a_hang_is_one_incident_unless_all_gpus_hang() {
+    let fault = Incident::Fault {
+        xid: Some(95),
+        reason: "xid 95: GPU reset required".to_owned(),
+    };
+    for (actions, expected) in [
+        (vec![Action::Xid(95)], vec![fault]),
+        (vec![Action::Xid(13)], vec![]),
+        (vec![Action::Hang], vec![Incident::Unresponsive]),
+        (vec![Action::Hang, Action::Hang], vec![]),
+    ] {
+        let mut node = Node::new("2xa100");
+        node.tick(0);
+        (0..)
+            .zip(actions)
+            .for_each(|(slot, action)| node.devices.act(500, slot, action));
+        // No transition is ever applied, so each is proposed again.
+        for second in 1..30 {
+            node.tick(second * 1000);
+            node.telemetry.due_edges(second * 1000, |_| Some(Grade::Healthy));
+        }
+        assert_eq!(node.telemetry.take_incidents(node.ids[0]), expected);
+    }
+}

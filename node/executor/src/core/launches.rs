@@ -75,9 +75,13 @@ impl<P: Processes> Core<P> {
         for (run, assignment, until) in batch {
             let deadlines = (until.deadline_ms, until.run_until_ms);
             let mut spec = self.config.spec(run, assignment, &self.run_dir(run), until);
+            let devices = &assignment.work.allocation.devices;
             if let Some(gpus) = &self.gpus {
-                gpus.name_devices(&assignment.work.allocation.devices, &mut spec.env);
+                gpus.name_devices(devices, &mut spec.env);
             }
+            let has_driver = self.gpus.as_ref().is_some_and(|gpus| gpus.has_driver());
+            self.selection.apply(devices, has_driver, &mut spec.env);
+            self.selection.mark_renumbered(&mut spec.env);
             self.actual.insert(run, ActualState::Silent);
             self.sent_deadlines.insert(run, deadlines);
             self.launching.insert(

@@ -7,6 +7,7 @@ use std::io;
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 
+use holdfast_device::selection::RENUMBERED;
 use serde::{Deserialize, Serialize};
 
 use super::record;
@@ -243,13 +244,16 @@ impl Setup {
         {
             notice::CONTAINER_PATH.clone_into(path);
         }
-        if setup.container.is_some()
-            && let Some(visible) = spec.env.get_mut("CUDA_VISIBLE_DEVICES")
-            && visible.split(',').all(|index| index.parse::<u32>().is_ok())
-        {
-            // CUDA numbers only the devices that it can open.
-            let renumbered: Vec<_> = (0..visible.split(',').count()).map(|index| index.to_string()).collect();
-            *visible = renumbered.join(",");
+        let declared = spec.env.remove(RENUMBERED).unwrap_or_default();
+        for name in declared.split_terminator(',').chain(["CUDA_VISIBLE_DEVICES"]) {
+            if setup.container.is_some()
+                && let Some(visible) = spec.env.get_mut(name)
+                && visible.split(',').all(|index| index.parse::<u32>().is_ok())
+            {
+                // CUDA and its like number only the devices that they can open.
+                let renumbered: Vec<_> = (0..visible.split(',').count()).map(|index| index.to_string()).collect();
+                *visible = renumbered.join(",");
+            }
         }
         Ok(setup)
     }
@@ -283,12 +287,17 @@ mod tests {
             ("HOME", "/host"),
             ("HOLDFAST_LEASE", "lease-1"),
             ("CUDA_VISIBLE_DEVICES", "6,7"),
+            ("ROCR_VISIBLE_DEVICES", "3"),
+            ("SLOT", "3"),
+            (RENUMBERED, "ROCR_VISIBLE_DEVICES"),
         ]);
         Setup::load(run_dir.path(), &mut spec).unwrap();
         let expected = [
             ("A", "image"),
             ("B", "secret"),
             ("CUDA_VISIBLE_DEVICES", "0,1"),
+            ("ROCR_VISIBLE_DEVICES", "0"),
+            ("SLOT", "3"),
             ("HOLDFAST_LEASE", "lease-1"),
             ("HOME", "/workspace"),
         ];

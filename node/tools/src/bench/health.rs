@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use holdfast_device::risk::{History, Signal};
+use holdfast_device::risk::{Signal, Trends};
 use serde_json::{Value, json};
 
 use super::{BenchError, percentile};
@@ -51,7 +51,7 @@ fn simulate_gpu(gpu: u64) -> GpuOutcome {
         48.0 + 192.0 * parameter(4),
         1e3 * 10_f64.powf(parameter(5)),
     );
-    let (mut history, mut errors) = (History::default(), 0.0);
+    let (mut history, mut errors) = (Trends::default(), 0.0);
     let warned = (0..failure_hour.unwrap_or(HOURS) * STEPS_PER_HOUR).find(|step| {
         let left_hours = failure_hour.unwrap_or(0) as f64 - *step as f64 / STEPS_PER_HOUR as f64;
         let ramp = if is_gradual {

@@ -249,3 +249,19 @@ fn a_second_contained_error_within_a_day_stays_quarantined() {
         assert_eq!(gpu.applied, grade);
     }
 }
+
+#[test]
+fn neither_a_clear_nor_a_restart_ends_the_probation() {
+    let mut cleared = Fixture::new();
+    cleared.act(Action::Xid(48));
+    cleared.advance(100);
+    cleared.applied = Grade::Healthy;
+    let mut restarted = Fixture::new();
+    restarted.tracker.resume_probation(3_600);
+    for mut gpu in [cleared, restarted] {
+        assert!(gpu.advance(5).is_empty());
+        gpu.act(Action::Xid(48));
+        gpu.act(Action::Xid(94));
+        assert_eq!(grades(&gpu.advance(100)), [Grade::Quarantined]);
+    }
+}
