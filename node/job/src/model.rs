@@ -3,6 +3,7 @@
 //! A repository's directory has `blobs/HASH`, symlinks to those in `snapshots/COMMIT/`, and the commit of each branch in `refs/`.
 
 mod hub;
+mod weights;
 
 use std::collections::BTreeMap;
 use std::io::{self, Read};
@@ -15,6 +16,7 @@ use ring::digest;
 use serde::Deserialize;
 
 use self::hub::{Hub, Transfer};
+use self::weights::{FORMATS, Reader, Repository};
 use crate::bucket::in_parallel;
 use crate::context::size;
 use crate::download::{self, Source, Watch, bytes_of};
@@ -31,10 +33,6 @@ pub(crate) const UNREACHABLE: io::ErrorKind = io::ErrorKind::HostUnreachable;
 pub(crate) const CACHE_FLAG: &str = "--download-dir";
 /// Variables that point `huggingface_hub` away from the tenant's cache.
 const CACHE_VARIABLES: [&str; 4] = ["HF_HUB_CACHE", "HUGGINGFACE_HUB_CACHE", "HF_HOME", "XDG_CACHE_HOME"];
-/// Formats of weights, best first. Repositories often hold the same weights in several.
-const FORMATS: [&str; 2] = [".safetensors", ".bin"];
-/// More than any tokenizer. A larger file is downloaded only if it is among the chosen weights.
-const SMALL_BYTES_MAX: u64 = 64 << 20;
 /// Under a smaller quota, each start has its own cache in its scratch space.
 const SHARED_CACHE_BYTES_MIN: u64 = 1 << 20;
 /// Maximum pages in a repository listing, which is held in memory.
@@ -72,20 +70,32 @@ fn is_normalized_path(path: &str) -> bool {
     !path.is_empty() && relative_parts(path).is_some_and(|parts| parts.join("/") == path)
 }
 
-/// Keeps the small files and one set of weights: those at the top if there are any, and else those in directories.
-fn select(files: &mut Vec<RepoFile>) {
-    let matches = |file: &RepoFile, (is_nested, format): (bool, &str)| {
-        file.path.contains('/') == is_nested && file.path.ends_with(format)
-    };
-    let mut choices = [false, true]
-        .into_iter()
-        .flat_map(|is_nested| FORMATS.map(|format| (is_nested, format)));
-    let best = choices.find(|choice| {
-        files
-            .iter()
-            .any(|file| file.size > SMALL_BYTES_MAX && matches(file, *choice))
-    });
-    files.retain(|file| file.size <= SMALL_BYTES_MAX || best.is_some_and(|best| matches(file, best)));
+impl RepoFile {
+    /// Returns its entry in `blobs`, and the path to download it from.
+    fn blob(&self) -> io::Result<(Entry, String)> {
+        let (path, lfs) = (&self.path, self.lfs.as_ref());
+        let (hash, digits) = lfs.map_or((&self.oid, SHA1_DIGITS), |lfs| (&lfs.oid, SHA256_DIGITS));
+        if !is_hash(hash, digits) || !is_normalized_path(path) {
+            return Err(io::Error::other(format!(
+                "the hub lists {path:.100} with an invalid path or hash; a gated model needs --secret HF_TOKEN"
+            )));
+        }
+        Ok((
+            download::entry(format!("blobs/{hash}"), Kind::File(self.size)),
+            path.clone(),
+        ))
+    }
+}
+
+fn reader_of(preparation: &Preparation<'_>, variables: &Values) -> io::Result<Reader> {
+    let (state, id) = ((preparation.context.state)(), preparation.run.lease);
+    let command = state.leases.get(&id).map(|lease| &lease.requested.workload.command[..]);
+    let image = state.lease_fields(id).job.as_ref().and_then(|job| job.image.as_ref());
+    Reader::of(
+        variables,
+        command.unwrap_or_default(),
+        image.map_or("", |image| &image.name),
+    )
 }
 
 /// Downloads `NAME[@REVISION]` into the cache. A commit already cached on some node needs no request to the hub.
@@ -109,8 +119,9 @@ pub(crate) fn prefetch(preparation: &Preparation<'_>, model: &str, variables: &V
         ));
     }
     preparation.check(0)?;
+    let reader = reader_of(preparation, variables)?;
     let hub = Hub::new(preparation.context, variables)?;
-    obtain(preparation, &hub, model, cache).map_err(|error| match has_weights(cache, name, revision) {
+    obtain(preparation, &hub, model, &reader, cache).map_err(|error| match has_weights(cache, name, revision) {
         true => io::Error::new(LEFT_TO_WORKLOAD, error),
         false => error,
     })
@@ -146,7 +157,7 @@ fn has_weights(cache: &Dir, name: &str, revision: &str) -> bool {
     walked.is_ok() && found >= needed
 }
 
-fn obtain(preparation: &Preparation<'_>, hub: &Hub<'_>, model: &str, cache: &Dir) -> io::Result<()> {
+fn obtain(preparation: &Preparation<'_>, hub: &Hub<'_>, model: &str, reader: &Reader, cache: &Dir) -> io::Result<()> {
     let (name, revision) = split(model);
     let commit = match is_hash(revision, SHA1_DIGITS) {
         true => revision.to_owned(),
@@ -166,12 +177,13 @@ fn obtain(preparation: &Preparation<'_>, hub: &Hub<'_>, model: &str, cache: &Dir
         hub,
         name,
         commit: &commit,
+        reader,
         directory,
     };
     download::obtain(
         preparation,
         model,
-        Some(&format!("{} {commit}", hub.endpoint)),
+        Some(&format!("{} {commit} {}", hub.endpoint, reader.key())),
         &snapshot,
     )?;
     if revision != commit {
@@ -186,6 +198,7 @@ struct Snapshot<'a> {
     hub: &'a Hub<'a>,
     name: &'a str,
     commit: &'a str,
+    reader: &'a Reader,
     directory: &'a Dir,
 }
 
@@ -218,6 +231,7 @@ impl Snapshot<'_> {
             name,
             commit,
             directory,
+            ..
         } = *self;
         let total = blobs
             .iter()
@@ -253,24 +267,29 @@ impl Snapshot<'_> {
 
 impl Source for Snapshot<'_> {
     fn download(&self, watch: &Watch<'_>) -> io::Result<Option<Vec<Entry>>> {
-        let (mut files, mut blobs, mut links) = (self.list()?, BTreeMap::new(), Vec::new());
-        select(&mut files);
-        for RepoFile {
-            path, size, oid, lfs, ..
-        } in files
-        {
-            let (hash, digits) = lfs.map_or((oid, SHA1_DIGITS), |lfs| (lfs.oid, SHA256_DIGITS));
-            if !is_hash(&hash, digits) || !is_normalized_path(&path) {
-                return Err(io::Error::other(format!(
-                    "the hub lists {path:.100} with an invalid path or hash; a gated model needs --secret HF_TOKEN"
-                )));
+        let listed = self.list()?;
+        let files = BTreeMap::from_iter(listed.iter().map(|file| (file.path.as_str(), file)));
+        let file = |path: &str| files.get(path).ok_or(io::ErrorKind::NotFound);
+        let open = |path: &str| {
+            let blob = file(path)?.blob()?;
+            if !self.has(&blob.0) {
+                self.fetch(&[&blob], &|_| watch(0))?;
             }
-            let (blob, up) = (format!("blobs/{hash}"), "../".repeat(path.split('/').count() + 1));
+            let content = self.directory.read(&blob.0.path)?.take(bytes_of(&blob.0));
+            Ok(Box::new(VerifyingReader::new(&blob.0, content)) as Box<dyn Read>)
+        };
+        let repository = Repository {
+            files: files.iter().map(|(path, file)| (*path, file.size)).collect(),
+            open: &open,
+        };
+        let (mut blobs, mut links) = (BTreeMap::new(), Vec::new());
+        for path in repository.select(self.reader)? {
+            let (blob, up) = (file(&path)?.blob()?, "../".repeat(path.split('/').count() + 1));
             links.push(download::entry(
                 format!("snapshots/{}/{path}", self.commit),
-                Kind::Link(Path::new(&up).join(&blob)),
+                Kind::Link(Path::new(&up).join(&blob.0.path)),
             ));
-            blobs.insert(hash, (download::entry(blob, Kind::File(size)), path));
+            blobs.insert(blob.0.path.clone(), blob);
         }
         self.fetch(
             &Vec::from_iter(blobs.values().filter(|(blob, _)| !self.has(blob))),
@@ -354,38 +373,5 @@ impl<R: Read> Read for VerifyingReader<R> {
             return Err(io::Error::other("the content does not match its hash"));
         }
         Ok(count)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn one_set_of_weights_is_selected() {
-        for (listed, expected) in [
-            (
-                "config.json a.safetensors a.bin original/a.safetensors onnx/a.onnx",
-                "config.json a.safetensors",
-            ),
-            ("a.bin a.h5 pooling/config.json", "a.bin pooling/config.json"),
-            (
-                "unet/a.bin unet/a.safetensors vae/a.safetensors",
-                "unet/a.safetensors vae/a.safetensors",
-            ),
-            ("config.json q4.gguf q8.gguf", "config.json"),
-        ] {
-            let file = |path: &str| RepoFile {
-                path: path.to_owned(),
-                size: if path.ends_with(".json") { 1 } else { 1 << 30 },
-                ..RepoFile::default()
-            };
-            let mut files = listed.split(' ').map(file).collect();
-            select(&mut files);
-            assert_eq!(
-                Vec::from_iter(files.into_iter().map(|file| file.path)).join(" "),
-                expected
-            );
-        }
     }
 }

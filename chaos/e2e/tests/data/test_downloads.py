@@ -241,6 +241,17 @@ def test_the_hub_client_finds_a_model_without_a_download(rental, tenant, origin,
     assert cdn.tokens == {None}
 
 
+def test_a_model_is_downloaded_in_the_format_that_its_reader_loads(tenant, origin, cdn):
+    shard, own = "model-00001-of-00001.safetensors", "consolidated.safetensors"
+    weights = {name: name.encode() + bytes(64 * MIB) for name in (shard, own)}
+    origin.commit({"model.safetensors.index.json": json.dumps({"weight_map": {"a": shard}}).encode(), **weights}, cdn)
+    listing = "cd $XDG_CACHE_HOME/huggingface/hub/*/snapshots/* && ls *.safetensors"
+    for zone, script, expected in [("a", listing, shard), ("b", f"{listing} # vllm serve", own), ("c", listing, shard)]:
+        output = tenant.run(script, "--env=HOLDFAST_MODELS=lab/tiny", f"--zone={zone}", *origin.flags)
+        assert output.split() == [expected]
+    assert [cdn.gets[f"/{sha256(data)}"] for data in weights.values()] == [1, 1]
+
+
 def test_a_pinned_model_resumes_and_then_needs_no_hub(tenant, origin, cdn):
     commit = origin.commit(model(weights := os.urandom(3 * MIB)), cdn)
     origin.commit(model(b"newer"), cdn)
