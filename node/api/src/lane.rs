@@ -25,7 +25,7 @@ use tokio::sync::{Semaphore, mpsc};
 
 use crate::auth::{AuthPolicy, Caller, authenticate};
 use crate::command::{AppliedCommand, issue_many};
-use crate::middleware::{busy, voters};
+use crate::middleware::{busy, replicas};
 use crate::problem::Failure;
 use crate::{Api, event, revocation};
 
@@ -111,7 +111,7 @@ impl LaneService {
         let welcome = HelloResponse::Welcome {
             node: parts.node,
             leader: self.remote_leader_address(),
-            nodes: voters(&parts.committed.state()).collect(),
+            nodes: replicas(&parts.committed.state()),
         };
         frame::encode(kind::HELLO_RESPONSE, &welcome)
     }

@@ -10,18 +10,19 @@ use axum::response::{IntoResponse, Response};
 use holdfast_base::env::OsClock;
 use holdfast_client::wire::problem::code;
 use holdfast_client::wire::{NODES, SERVED_BY};
+use holdfast_proto::node::{NodeRole, NodeStatus};
 pub use holdfast_proxy::response::harden;
 use holdfast_storage::machine::state::State as Machine;
 
 use crate::Api;
 use crate::problem::Failure;
 
-/// Maximum voter addresses in a response header.
-const NODES_NAMED_MAX: usize = 7;
+/// As many addresses as a client remembers.
+const NODES_NAMED_MAX: usize = 16;
 /// Blocks scripts and forms and gives the page an opaque origin. Saving and printing still work.
 const SANDBOX: &str = "sandbox allow-downloads allow-modals; frame-ancestors 'none'";
 
-/// Applies the request timeout, records metrics, and adds headers that identify this node and the voters.
+/// Applies the request timeout, records metrics, and adds headers that identify this node and the replicas.
 pub async fn instrument(State(api): State<Api>, request: Request, next: Next) -> Response {
     let path = request
         .extensions()
@@ -42,7 +43,7 @@ pub async fn instrument(State(api): State<Api>, request: Request, next: Next) ->
     }
     if response.status() != StatusCode::UNAUTHORIZED
         && path.starts_with("/v1/")
-        && let Ok(value) = HeaderValue::from_str(&voters_header(&parts.committed.state()))
+        && let Ok(value) = HeaderValue::from_str(&replicas(&parts.committed.state()).join(","))
     {
         response.headers_mut().insert(NODES, value);
     }
@@ -92,8 +93,19 @@ pub(crate) fn voters(state: &Machine) -> impl Iterator<Item = String> + '_ {
     voters.take(NODES_NAMED_MAX).map(|node| node.spec.address.to_string())
 }
 
-fn voters_header(state: &Machine) -> String {
-    voters(state).collect::<Vec<_>>().join(",")
+/// Returns the addresses for clients: the voters, and then the nodes that may replace them before the client is next used.
+pub(crate) fn replicas(state: &Machine) -> Vec<String> {
+    let mut all = Vec::from_iter(voters(state));
+    for is_ready in [true, false] {
+        let others = state.present_nodes().filter(|node| {
+            node.spec.role != NodeRole::Worker
+                && (node.status == NodeStatus::Ready) == is_ready
+                && !state.cluster.voters.contains(&node.spec.node)
+        });
+        let room = NODES_NAMED_MAX - all.len();
+        all.extend(others.take(room).map(|node| node.spec.address.to_string()));
+    }
+    all
 }
 
 released_names!(middleware);

@@ -72,7 +72,7 @@ pub const AGE_MS: &str = "holdfast-age-ms";
 pub const BACKUP_LEASES: &str = "holdfast-leases";
 /// Header of a backup: the number of tenants in it.
 pub const BACKUP_TENANTS: &str = "holdfast-tenants";
-/// Header with the voters' addresses, for client failover.
+/// Header with the replicas' addresses, voters first, for client failover.
 pub const NODES: &str = "holdfast-nodes";
 /// Header that marks a forwarded request, so that it is not forwarded again.
 pub const FORWARDED: &str = "holdfast-forwarded";

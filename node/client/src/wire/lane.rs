@@ -59,7 +59,7 @@ pub enum HelloResponse {
         node: NodeId,
         /// The leader's address, if it is another node.
         leader: Option<String>,
-        /// The voters' addresses, for client failover.
+        /// The replicas' addresses, voters first, for client failover.
         nodes: Vec<String>,
     },
     /// The token is invalid or the node is at capacity. The channel closes.
