@@ -9,6 +9,7 @@ mod config;
 mod discovery;
 mod error;
 mod http;
+mod id_token;
 mod identity;
 mod provider;
 mod relay;

@@ -15,6 +15,7 @@ PEOPLE = {
     "member": Person(["other", *BLUE]),
     "admin": Person([*BLUE, "admins"]),
     "thin": Person(BLUE, id_token={"groups": None, "email_verified": None}),
+    "odd": Person(BLUE, id_token={"address": [], "updated_at": "today", "gender": 1, "amr": "pwd", "locale": {}}),
     "rotated": Person(BLUE, signing_key="rotated"),
     "expired": Person(BLUE, id_token={"exp": 1}),
     "audience": Person(BLUE, id_token={"aud": "other"}),
@@ -70,7 +71,7 @@ def test_a_browser_signs_in_and_out_at_any_node(cluster, index):
     ] == "revoked"
 
 
-@pytest.mark.parametrize(("name", "role"), [("admin", "operator"), ("thin", "tenant")])
+@pytest.mark.parametrize(("name", "role"), [("admin", "operator"), ("thin", "tenant"), ("odd", "tenant")])
 def test_the_first_rule_applies_to_claims_from_the_id_token_or_user_info(cluster, name, role):
     browser = Browser(cluster.nodes[0])
     assert browser.sign_in(name) == "/"

@@ -11,9 +11,9 @@ use holdfast_base::identity::secret::{Secret, constant_time_eq};
 use holdfast_base::text;
 use holdfast_client::segment;
 use holdfast_client::wire::session::DeviceSignIn;
-use openidconnect::core::{CoreClientAuthMethod, CoreIdToken, CoreIdTokenVerifier};
+use openidconnect::core::{CoreClientAuthMethod, CoreIdTokenVerifier};
 use openidconnect::url::{Url, form_urlencoded};
-use openidconnect::{ClientId, Nonce, PkceCodeChallenge, PkceCodeVerifier};
+use openidconnect::{ClientId, PkceCodeChallenge, PkceCodeVerifier};
 use reqwest::header::CONTENT_TYPE;
 use serde::Deserialize;
 use serde_json::Value;
@@ -23,6 +23,7 @@ use super::claims;
 use super::config::{Config, Settings};
 use super::discovery::{AGE_MS_MAX, AGE_MS_MIN, Cache, Discovery};
 use super::error::SignInError;
+use super::id_token::IdToken;
 use super::identity::Identity;
 use crate::admission::Party;
 use crate::admission::rate::Rates;
@@ -265,26 +266,17 @@ impl Provider {
         text: &str,
         nonce: Option<&str>,
     ) -> Result<Value, SignInError> {
-        let invalid = |error: serde_json::Error| SignInError::Invalid(error.to_string());
         let now = UNIX_EPOCH + Duration::from_millis(self.clock.wall_ms().saturating_sub(CLOCK_SKEW_MS));
         let (id, metadata) = (ClientId::new(client.0.to_owned()), &discovery.metadata);
-        let token: CoreIdToken = text.parse().map_err(invalid)?;
-        let payload = text.split('.').nth(1).and_then(|payload| BASE64.decode(payload).ok());
-        let claims: Value = serde_json::from_slice(&payload.unwrap_or_default()).map_err(invalid)?;
+        let token = IdToken::parse(text)?;
         // Zitadel adds its project and all sibling clients as audiences, and names the requesting client in `azp`.
-        let (is_authorized_party, trusted) = (claims["azp"] == client.0, &self.settings.trusted_audiences);
-        // A public client's verifier rejects `none` and HMAC whatever is allowed here.
+        let (is_authorized_party, trusted) = (token.claims["azp"] == client.0, &self.settings.trusted_audiences);
         let verifier = CoreIdTokenVerifier::new_public_client(id, metadata.issuer().clone(), metadata.jwks().clone())
-            .allow_any_alg()
             .set_other_audience_verifier_fn(move |other| {
                 is_authorized_party || trusted.iter().any(|one| one == other.as_str())
             })
             .set_time_fn(move || now.into());
-        match nonce {
-            Some(nonce) => token.claims(&verifier, &Nonce::new(nonce.to_owned()))?,
-            None => token.claims(&verifier, |_: Option<&Nonce>| Ok(()))?,
-        };
-        Ok(claims)
+        token.verify(&verifier, nonce)
     }
 }
 
