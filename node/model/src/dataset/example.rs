@@ -141,10 +141,11 @@ fn turns(field: Field<'_>, ignored: &mut Ignored) -> Result<Vec<Message>, String
 
 fn turn(value: &Value, prefix: &str, ignored: &mut Ignored) -> Result<Message, String> {
     let mut record = Record::new(value)?;
-    let name = key(&content(
-        record.take(&["role", "from"]).ok_or("`role` is missing")?,
-        ignored,
-    )?);
+    // Errors use the names of the file's own format.
+    let is_share_gpt = record.has(&["from", "value"]) && !record.has(&["role", "content"]);
+    let missing = |name, in_share_gpt| format!("`{}` is missing", if is_share_gpt { in_share_gpt } else { name });
+    let speaker = record.take(&["role", "from"]).ok_or_else(|| missing("role", "from"))?;
+    let name = key(&content(speaker, ignored)?);
     let role = match &*name {
         "system" | "developer" => "system",
         "user" | "human" => "user",
@@ -154,13 +155,16 @@ fn turn(value: &Value, prefix: &str, ignored: &mut Ignored) -> Result<Message, S
         }
         _ => {
             check_supported(&name)?;
-            return Err(format!(
-                "`role` must be system, user or assistant, not {}",
-                quoted(&name)
-            ));
+            let expected = match speaker.0 {
+                "from" => "system, human or gpt",
+                _ => "system, user or assistant",
+            };
+            return Err(format!("`{}` must be {expected}, not {}", speaker.0, quoted(&name)));
         }
     };
-    let field = record.take(&["content", "value"]).ok_or("`content` is missing")?;
+    let field = record
+        .take(&["content", "value"])
+        .ok_or_else(|| missing("content", "value"))?;
     let mut message = Message::new(role, content(field, ignored)?);
     match (role == "assistant", train_flag(&mut record)?) {
         (true, Some(false)) => message.weight = Some(0),

@@ -58,6 +58,18 @@ fn an_error_reports_its_line_number() {
             "line 1: message 1: `role` must be",
         ),
         (
+            br#"{"conversations": [{"from": "bot", "value": "a"}]}"#,
+            "line 1: message 1: `from` must be system, human or gpt",
+        ),
+        (
+            br#"{"conversations": [{"value": "a"}]}"#,
+            "line 1: message 1: `from` is missing",
+        ),
+        (
+            br#"{"conversations": [{"from": "gpt"}]}"#,
+            "line 1: message 1: `value` is missing",
+        ),
+        (
             b"prompt,completion\n\"a\nb\",c\n\nd,\n",
             "line 5: `completion` is empty",
         ),
