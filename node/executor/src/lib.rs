@@ -20,6 +20,8 @@ pub mod core;
 pub mod diff;
 #[doc(hidden)]
 pub mod enter;
+#[doc(hidden)]
+pub mod image_setup;
 pub mod isolation;
 pub mod journal;
 pub mod launch;

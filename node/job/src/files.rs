@@ -12,12 +12,11 @@ use holdfast_base::share::Party;
 use holdfast_checkpoint::volume::VOLUMES_DIR;
 use holdfast_executor::assignment::RunKey;
 use holdfast_executor::enter;
+use holdfast_executor::image_setup::ImageSetup;
 use holdfast_executor::launch_config::CHECKPOINTS_DIR;
 use holdfast_executor::supervisor::checkpoint_path::RUN_PATH;
 use holdfast_executor::supervisor::record::{self, CLAIM_FILE, WORK_DIR};
-use holdfast_executor::supervisor::setup::{
-    Container, LAYER_DIR, ROOT_MOUNT, STAGE, Setup, UPPER_DIR, WORKSPACE_MOUNT, WORKSPACE_PATH,
-};
+use holdfast_executor::supervisor::setup::{Container, LAYER_DIR, ROOT_MOUNT, STAGE, Setup, UPPER_DIR, WORKSPACE_PATH};
 use holdfast_executor::supervisor::spec::Spec;
 use holdfast_proto::id::LeaseId;
 
@@ -82,10 +81,14 @@ fn roots_of(
             .filter(|path| layers == Layers::All && path.exists())
             .unwrap_or(upper)
     };
+    let overlays = ImageSetup::of(&container.config).unwrap_or_default().overlays;
     let on_node = |source: PathBuf| {
         let work = directory.join(WORK_DIR);
-        if source == Path::new(STAGE).join(WORKSPACE_MOUNT) {
-            return Some(entire_directory(overlay(WORKSPACE_MOUNT, work)));
+        if let Some(found) = overlays
+            .iter()
+            .find(|found| source == Path::new(STAGE).join(&found.name))
+        {
+            return Some(entire_directory(overlay(&found.name, directory.join(&found.upper))));
         }
         // Through /workspace, the workload can put a symlink where an input was.
         if let Ok(input) = source.strip_prefix(&work) {

@@ -3,7 +3,9 @@
 //! There is no PID or network namespace in it, because the supervisor and its guard make those. A sandbox has a user namespace.
 
 pub(crate) mod config;
+mod etc;
 pub(crate) mod host;
+pub(crate) mod image_files;
 mod seccomp;
 pub(crate) mod tools;
 pub(crate) mod user;
@@ -15,19 +17,19 @@ use std::path::{Path, PathBuf};
 
 pub(crate) use holdfast_base::tool::IN_CONTAINER as PROGRAMS;
 use holdfast_base::tool::Tool;
+use holdfast_executor::image_setup::{ImageSetup, Overlay};
 use holdfast_executor::launch_config::CHECKPOINTS_DIR;
 use holdfast_executor::supervisor::record::{self, WORK_DIR};
 use holdfast_executor::supervisor::setup::{
-    Container, Extras, HOST_LOOPBACK, IdMap, NAMESERVER, PROCESS_NETWORK_FILE, ProcessNetwork, ROOT_MOUNT, STAGE,
-    WORKSPACE_MOUNT,
+    Container, Extras, IdMap, PROCESS_NETWORK_FILE, ProcessNetwork, ROOT_MOUNT, STAGE,
 };
 use serde_json::{Value, json};
 
+use self::image_files::Overlays;
 use self::user::User;
 use crate::cdi::Edits;
 use crate::context::{Host, PUBLIC_DIR, TMP_DIR};
-use crate::network::{self, Network};
-use crate::tree::Dir;
+use crate::network::Network;
 
 /// The working directory and home, as the workload sees it.
 pub(crate) const WORKSPACE: &str = "/workspace";
@@ -40,8 +42,10 @@ pub(crate) const DEFAULT_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:
 /// Ample for ldconfig on a large image. Without it, a hook that hangs would hold the GPUs until the lease expires.
 const HOOK_TIMEOUT_S: u32 = 120;
 
-/// Docker's default capabilities. In a sandbox they apply only within its user namespace.
-const ROOT_CAPABILITIES: [&str; 14] = [
+/// Under Yama, as on Ubuntu, debuggers need it to attach, and PyTorch to pass GPU memory between sibling processes.
+const PTRACE: &str = "CAP_SYS_PTRACE";
+/// Docker's default capabilities, and [`PTRACE`]. In a sandbox they apply only within its user namespace.
+const ROOT_CAPABILITIES: [&str; 15] = [
     "CAP_AUDIT_WRITE",
     "CAP_CHOWN",
     "CAP_DAC_OVERRIDE",
@@ -56,6 +60,7 @@ const ROOT_CAPABILITIES: [&str; 14] = [
     "CAP_SETPCAP",
     "CAP_SETUID",
     "CAP_SYS_CHROOT",
+    PTRACE,
 ];
 /// Files that reveal the host's memory, keys or power draw.
 const MASKED: [&str; 8] = [
@@ -107,6 +112,18 @@ pub(crate) struct Plan {
     pub(crate) image: Option<PathBuf>,
     /// The image is mounted with the sandbox's ids, rather than having them on disk.
     pub(crate) idmapped: bool,
+    /// The image's home directory, if it seeds `/workspace`.
+    pub(crate) image_home: Option<PathBuf>,
+    /// The image's cache directory, if the tenant's cache takes its place.
+    pub(crate) image_cache: Option<PathBuf>,
+    /// The home directory to give the user in `/etc/passwd`.
+    pub(crate) home: Option<String>,
+    /// The absolute paths of its outputs.
+    pub(crate) outputs: Vec<PathBuf>,
+    /// The writable layer comes from a workspace or a saved image.
+    pub(crate) has_saved_layer: bool,
+    /// The writable layer is saved for later starts.
+    pub(crate) saves_layer: bool,
     pub(crate) network: Network,
     /// The lease's ID, which host names on a private network begin with.
     pub(crate) name: String,
@@ -147,38 +164,31 @@ impl Plan {
         }
     }
 
-    fn hostname_of(&self, rank: u32) -> String {
-        match self.network.gang() {
-            Some(_) => format!("{}-{rank}", self.name),
-            None => self.name.clone(),
-        }
-    }
-
-    /// Whether the image has files in `/workspace`, which the working directory must not hide.
-    fn has_workspace(&self) -> bool {
-        self.image.as_ref().is_some_and(|root| {
-            let is_directory = Dir::open(root, None)
-                .and_then(|root| root.descend("workspace".as_ref()))
-                .is_ok();
-            is_directory && fs::read_dir(root.join("workspace")).is_ok_and(|mut files| files.next().is_some())
-        })
-    }
-
     /// Creates the run's files, and returns the container.
     pub(crate) fn build(&self, host: &Host<'_>) -> io::Result<Container> {
         let mut config = self.process();
-        config["mounts"] = json!(self.mounts(host)?);
+        let overlays = self.overlays()?;
+        config["mounts"] = json!(self.mounts(host, &overlays)?);
         let mut extras = Extras::default();
         (extras.ids, extras.idmapped, extras.owner) = (self.ids, self.idmapped, self.owner());
-        (extras.has_workspace, extras.stop_signal) = (self.has_workspace(), self.stop_signal);
+        extras.stop_signal = self.stop_signal;
+        if self.image.is_some() {
+            let has_driver_files = !self.devices.hooks.is_empty() || !self.devices.mounts.is_empty();
+            config[ImageSetup::KEY] = json!(ImageSetup {
+                overlays: overlays.into_iter().map(|(_, overlay)| overlay).collect(),
+                home: self.home.clone(),
+                has_saved_layer: self.has_saved_layer,
+                records_driver_files: self.saves_layer && has_driver_files,
+            });
+        }
         let table = format!("holdfast-{}-{:016x}", self.name, host.entropy.random_u64());
         self.network.plan(&self.attempt, table, &mut extras)?;
         config[Container::EXTRAS] = json!(extras);
-        let mut namespaces = vec![json!({ "type": "mount" }), json!({ "type": "ipc" })];
+        let mut namespaces = Vec::from(["mount", "ipc", "cgroup"].map(|kind| json!({ "type": kind })));
         namespaces.extend(self.ids.map(|_| json!({ "type": "user" })));
-        if self.network.is_private() {
+        if let Some(hostname) = self.hostname() {
             namespaces.push(json!({ "type": "uts" }));
-            config["hostname"] = json!(self.hostname_of(self.network.gang().map_or(0, |(_, rank)| rank)));
+            config["hostname"] = json!(hostname);
         }
         let ranges = self.ids.into_iter().flat_map(|ids| self.ranges(ids));
         let mappings =
@@ -190,7 +200,7 @@ impl Plan {
         rules.insert(0, json!({ "allow": false, "access": "rwm" }));
         config["linux"] = json!({
             "namespaces": namespaces, "devices": devices, "resources": { "devices": rules },
-            "maskedPaths": MASKED, "readonlyPaths": READ_ONLY, "seccomp": self.ids.map(|_| seccomp::profile()),
+            "maskedPaths": MASKED, "readonlyPaths": READ_ONLY, "seccomp": self.ids.map(|_| seccomp::profile(self.image.is_some())),
             "uidMappings": mappings, "gidMappings": mappings,
         });
         // Hooks adapt an image to the driver; the host's own files need none.
@@ -235,8 +245,10 @@ impl Plan {
 
     fn process(&self) -> Value {
         let capabilities = &ROOT_CAPABILITIES[..];
-        // Another user gains them through setuid programs such as sudo.
-        let effective = if self.user.uid == 0 { capabilities } else { &[] };
+        // An image's other users gain them through setuid programs such as sudo. Without an image those do not work,
+        // and the container has no other user to trace.
+        let ambient = Vec::from_iter((self.user.uid != 0 && self.image.is_none()).then_some(PTRACE));
+        let effective = if self.user.uid == 0 { capabilities } else { &ambient };
         let groups: Vec<_> = self.user.groups.iter().chain(&self.devices.additional_gids).collect();
         let file_size = self
             .file_bytes_max
@@ -247,22 +259,32 @@ impl Plan {
             "process": {
                 "user": { "uid": self.user.uid, "gid": self.user.gid, "additionalGids": groups },
                 "cwd": self.cwd.as_deref().unwrap_or(WORKSPACE),
-                "capabilities": { "bounding": capabilities, "effective": effective, "permitted": effective },
+                "capabilities": {
+                    "bounding": capabilities, "effective": effective, "permitted": effective,
+                    "inheritable": ambient, "ambient": ambient,
+                },
                 "noNewPrivileges": self.image.is_none(),
                 "rlimits": Vec::from_iter(file_size),
             },
         })
     }
 
-    fn mounts(&self, host: &Host<'_>) -> io::Result<Vec<Value>> {
+    fn mounts(&self, host: &Host<'_>, overlays: &Overlays) -> io::Result<Vec<Value>> {
         let (tmp, public) = (self.directory.join(TMP_DIR), self.directory.join(PUBLIC_DIR));
         let chown_to_tenant = |path: &Path| chown(path, self.ids.map(|ids| ids.root), self.ids.map(|ids| ids.root));
         fs::create_dir_all(&tmp).and_then(|()| set_mode(&tmp, 0o1777))?;
         chown_to_tenant(&tmp)?;
-        let workspace = match self.has_workspace() {
-            true => Path::new(STAGE).join(WORKSPACE_MOUNT),
-            false => self.directory.join(WORK_DIR),
+        let staged =
+            |(target, overlay): &(PathBuf, Overlay)| Bind::new(Path::new(STAGE).join(&overlay.name), target, true);
+        let (caches, overlaid): (Vec<_>, Vec<_>) = overlays
+            .iter()
+            .map(staged)
+            .partition(|bind| bind.target.starts_with(CACHE));
+        let source = |target: &str, plain: PathBuf| {
+            let overlay = overlaid.iter().find(|bind| bind.target == Path::new(target));
+            overlay.map_or(plain, |bind| bind.source.clone())
         };
+        let (tmp, workspace) = (source("/tmp", tmp), source(WORKSPACE, self.directory.join(WORK_DIR)));
         for name in ["", "bin", "cache", "checkpoints"] {
             fs::create_dir_all(public.join(name)).and_then(|()| set_mode(&public.join(name), 0o755))?;
         }
@@ -282,11 +304,11 @@ impl Plan {
         }
         let mut binds = Vec::from([
             Bind::new(&tmp, "/tmp", true),
-            Bind::new(&tmp, "/var/tmp", true),
             Bind::new(workspace, WORKSPACE, true),
             Bind::new(&public, "/holdfast", false),
             Bind::new(self.directory.join(CHECKPOINTS_DIR), CHECKPOINTS, true),
         ]);
+        binds.extend((!self.has_own_var_tmp()?).then(|| Bind::new(&tmp, "/var/tmp", true)));
         // A package upgrade may have replaced the binary since the daemon started.
         binds.extend(
             host.program
@@ -302,7 +324,7 @@ impl Plan {
             chown_to_tenant(&file)?;
             binds.push(Bind::new(file, Path::new("/etc").join(name), true));
         }
-        mounts.extend(binds.iter().chain(&self.binds).map(Bind::to_oci));
+        mounts.extend(binds.iter().chain(&self.binds).chain(&caches).map(Bind::to_oci));
         // Last, so that no symlink in an image can move a tenant's mount over them.
         mounts.extend([
             filesystem("proc", "/proc", "nosuid,noexec,nodev,hidepid=2"),
@@ -315,60 +337,13 @@ impl Plan {
             filesystem("tmpfs", "/dev/shm", &format!("nosuid,nodev,mode=1777,size={shm_size}")),
             filesystem("mqueue", "/dev/mqueue", "nosuid,noexec,nodev"),
             filesystem("sysfs", "/sys", "nosuid,noexec,nodev,ro"),
+            // Runtimes size their pools and heaps by the limits in here. runc mounts whichever version the host has.
+            filesystem("cgroup", "/sys/fs/cgroup", "nosuid,noexec,nodev,ro"),
         ]);
         let is_absent = |path: &Path| self.image.is_some() || path.starts_with("/run") || path.starts_with("/dev");
         mounts.extend(self.devices.mounts.iter().filter(|mount| is_absent(&mount.container_path)).map(|mount| {
             json!({ "destination": mount.container_path, "source": mount.host_path, "type": mount.kind, "options": mount.options })
         }));
         Ok(mounts)
-    }
-
-    /// The files of `/etc` that depend on the run.
-    fn etc(&self) -> Vec<(&'static str, String)> {
-        let on_host = |name: &str| fs::read_to_string(Path::new("/etc").join(name)).unwrap_or_default();
-        let mut files = vec![("hosts", on_host("hosts")), ("resolv.conf", on_host("resolv.conf"))];
-        if self.network.is_private() {
-            let resolver = on_host("resolv.conf");
-            let kept: Vec<_> = resolver
-                .lines()
-                .filter(|line| line.starts_with("search") || line.starts_with("options"))
-                .collect();
-            // Frameworks advertise the address that their own host name resolves to.
-            let line = |rank| format!("{} {}\n", network::address_of(rank), self.hostname_of(rank));
-            let own = match self.network.gang() {
-                Some((ranks, _)) => (0..ranks).map(line).collect(),
-                None => format!("127.0.0.1 {}\n", self.name),
-            };
-            let mut hosts = on_host("hosts");
-            if matches!(self.network, Network::Trusted { .. }) {
-                // Debian and Ubuntu map the host's own name to 127.0.1.1.
-                let lines = hosts.lines().map(|line| match line.split_once(char::is_whitespace) {
-                    Some(("127.0.1.1", names)) => format!("{HOST_LOOPBACK} {names}\n"),
-                    _ => format!("{line}\n"),
-                });
-                hosts = lines
-                    .chain([format!("{HOST_LOOPBACK} host.docker.internal\n")])
-                    .collect();
-            }
-            files = vec![
-                ("hosts", format!("127.0.0.1 localhost\n::1 localhost\n{own}{hosts}")),
-                ("resolv.conf", format!("nameserver {NAMESERVER}\n{}\n", kept.join("\n"))),
-            ];
-        }
-        // PyTorch and ssh fail for a uid without a name. The new entry comes first, in case the host uses the same
-        // name.
-        if self.ids.is_some() && self.image.is_none() {
-            let shell = ["/bin/bash"].into_iter().find(|shell| Path::new(shell).exists());
-            let (name, uid) = (
-                self.user.account.as_ref().map_or("root", |(name, _)| name),
-                self.user.uid,
-            );
-            let own = format!("{name}:*:{uid}:{uid}::{WORKSPACE}:{}", shell.unwrap_or("/bin/sh"));
-            files.push(("passwd", format!("{own}\n{}", on_host("passwd"))));
-            files.push(("group", format!("{name}:*:{uid}:\n{}", on_host("group"))));
-        }
-        // The host's /etc is read-only, so it cannot gain a mount point.
-        files.retain(|(name, _)| self.image.is_some() || Path::new("/etc").join(name).symlink_metadata().is_ok());
-        files
     }
 }

@@ -276,13 +276,17 @@ impl RunRequirements {
         self.add_holdfast_binary(context, &mut setup);
         setup.wrapper.splice(..0, templates);
         self.set_home(&mut setup)?;
-        // Hugging Face, PyTorch and pip cache downloads under XDG_CACHE_HOME. A workspace keeps them with its own
-        // files.
-        if self.root_mount().is_none() || has_models {
+        if self.uses_tenants_cache() {
             setup.defaults.insert("XDG_CACHE_HOME".to_owned(), cache_path.clone());
         }
         setup.overrides.insert("HOLDFAST_CACHE_DIR".to_owned(), cache_path);
         self.write_secrets(secrets).map(|()| setup)
+    }
+
+    /// Whether `XDG_CACHE_HOME`, under which Hugging Face, PyTorch and pip keep downloads, is the tenant's cache. A
+    /// workspace keeps them with its own files.
+    fn uses_tenants_cache(&self) -> bool {
+        self.root_mount().is_none() || models(&self.request.work.requested.workload).next().is_some()
     }
 
     /// Treats an ambiguous error as a node fault if the lease has not failed on any node yet, so that another node

@@ -3,6 +3,8 @@
 //! runc detaches, so the workload becomes the guard's child in the guard's PID namespace and the lease's cgroup. Signals, freezing
 //! and the deadline then work as for a plain process. All mounts are in the guard's mount namespace, and vanish with it.
 
+mod driver_files;
+mod home;
 mod mounts;
 mod network;
 pub(super) mod process_network;
@@ -20,41 +22,84 @@ use nix::sys::stat::{Mode, SFlag, fchmod, fstat, umask};
 use nix::unistd::Pid;
 use serde_json::json;
 
-use super::setup::{BUNDLE_DIR, CONTAINER_NAME, Container, HOOK_FAILED_FILE, NOT_STARTED_FILE, NOTICE_FILE, STAGE};
+use self::driver_files::Baseline;
+use super::setup::{
+    BUNDLE_DIR, CONTAINER_NAME, Container, HOOK_FAILED_FILE, LAYER_DIR, NOT_STARTED_FILE, NOTICE_FILE, STAGE, UPPER_DIR,
+};
 use super::spec::Spec;
 use crate::cgroup::Group;
+use crate::image_setup::ImageSetup;
 
 const PID_FILE: &str = "pid";
+/// Becomes [`PID_FILE`] once a container that was created separately has started.
+const CREATED_FILE: &str = "created";
 const LOG_FILE: &str = "runc.log";
 /// Exists if the workload's files left no room for the container.
 const FULL_FILE: &str = "full";
 
-/// Prepares the bundle and execs runc. Returns only on failure.
+/// Prepares the bundle and runs runc, with whose status this process exits. Returns only on failure.
 pub(super) fn launch(container: &Container, spec: &Spec, run_dir: &Path, group: &Group) -> io::Error {
-    if let Err(error) = prepare(container, spec, run_dir, group) {
-        if error.kind() == io::ErrorKind::QuotaExceeded {
-            // Without this marker, the failure counts against the node.
-            let _ = fs::write(FULL_FILE, "");
+    let runc = |arguments: &[&str]| {
+        let mut runc = Command::new(&container.runc);
+        runc.args(["--root", "state", "--log", LOG_FILE]).args(arguments);
+        runc.arg(CONTAINER_NAME).env_clear();
+        runc
+    };
+    let launched = prepare(container, spec, run_dir, group).and_then(|baseline| {
+        let Some(baseline) = baseline else {
+            return Err(step("run runc")(
+                runc(&["run", "--detach", "--pid-file", PID_FILE]).exec(),
+            ));
+        };
+        // Between the two steps, the hooks have run and the workload has not.
+        let created = runc(&["create", "--pid-file", CREATED_FILE]).status();
+        baseline
+            .record()
+            .map_err(step("record the driver's files"))
+            .unwrap_or_else(warn);
+        if created.map_err(step("run runc"))?.success() && runc(&["start"]).status()?.success() {
+            return fs::rename(CREATED_FILE, PID_FILE).map(|()| 0);
         }
-        return error;
+        Ok(1)
+    });
+    let error = match launched {
+        Ok(code) => std::process::exit(code),
+        Err(error) => error,
+    };
+    if error.kind() == io::ErrorKind::QuotaExceeded {
+        // Without this marker, the failure counts against the node.
+        let _ = fs::write(FULL_FILE, "");
     }
-    let error = Command::new(&container.runc)
-        .args(["--root", "state", "--log", LOG_FILE])
-        .args(["run", "--detach", "--pid-file", PID_FILE, CONTAINER_NAME])
-        .env_clear()
-        .exec();
-    step("run runc")(error)
+    error
 }
 
 fn step(what: &'static str) -> impl Fn(io::Error) -> io::Error {
     move |error| io::Error::new(error.kind(), format!("cannot {what}: {error}"))
 }
 
-fn prepare(container: &Container, spec: &Spec, run_dir: &Path, group: &Group) -> io::Result<()> {
+/// Reports a step that a workspace's own files can fail. It still starts, because only then can they be repaired.
+fn warn(error: io::Error) {
+    eprintln!("holdfast: {error}");
+}
+
+/// Returns the layer's baseline, if the driver's files are to be recorded.
+fn prepare(container: &Container, spec: &Spec, run_dir: &Path, group: &Group) -> io::Result<Option<Baseline>> {
     let (extras, mut config) = (container.extras()?, container.config.clone());
     enter_bundle(run_dir).map_err(step("mount the bundle"))?;
     network::enter(container.slirp.as_deref(), &extras).map_err(step("set up the network"))?;
-    mounts::root(container.image.as_deref(), run_dir, &extras).map_err(step("mount the image"))?;
+    let (image, upper) = (ImageSetup::of(&config)?, run_dir.join(LAYER_DIR).join(UPPER_DIR));
+    if image.has_saved_layer {
+        let reverted = driver_files::revert(&upper, extras.ids.map(|ids| ids.root));
+        reverted
+            .map_err(step("remove an earlier driver's files"))
+            .unwrap_or_else(warn);
+    }
+    mounts::root(container.image.as_deref(), run_dir, &extras, &image.overlays).map_err(step("mount the image"))?;
+    if let Some((home, uid)) = image.home.as_ref().zip(config["process"]["user"]["uid"].as_u64()) {
+        home::set(uid as u32, home)
+            .map_err(step("set the home in /etc/passwd"))
+            .unwrap_or_else(warn);
+    }
     if let Some(ids) = extras.ids {
         mounts::stage(&mut config, run_dir, ids).map_err(step("mount"))?;
     }
@@ -63,7 +108,8 @@ fn prepare(container: &Container, spec: &Spec, run_dir: &Path, group: &Group) ->
     config["process"]["env"] = spec.env.iter().map(|(name, value)| format!("{name}={value}")).collect();
     let path = group.oci_path(&spec.group_root, &spec.run);
     config["linux"]["cgroupsPath"] = json!(path.ok_or_else(|| io::Error::other("the lease has no cgroup"))?);
-    fs::write("config.json", config.to_string())
+    fs::write("config.json", config.to_string())?;
+    image.records_driver_files.then(|| Baseline::read(&upper)).transpose()
 }
 
 /// Lets every container user reopen the standard streams, such as `/dev/stdout`, whose pipes the host owns.

@@ -25,8 +25,12 @@ case $hf_command in
 *) exec "$SHELL" -c "$hf_command" ;;
 esac
 
-[ -s /etc/profile.d/00-holdfast.sh ] || case ${SHELL##*/} in
-# Nothing restores PATH while the profile is read, so do it afterwards.
+# A login shell reads ~/.bashrc only through a profile.
+hf_profile=
+for hf_name in .bash_profile .bash_login .profile; do [ ! -f "$hf_name" ] || hf_profile=yes; done
+[ "${SHELL##*/}" = bash ] || hf_profile=yes
+[ -s /etc/profile.d/00-holdfast.sh ] && [ "$hf_profile" ] || case ${SHELL##*/} in
+# Start a second shell after the profile, which may have reset PATH.
 sh | ash | bash | dash | ksh | zsh)
     # shellcheck disable=SC2016 # The login shell expands it.
     exec "$SHELL" -l -c 'case :$PATH: in *:"$HOLDFAST_PATH":*) ;; *) PATH=$HOLDFAST_PATH:$PATH ;; esac; exec "$SHELL"'

@@ -1,7 +1,7 @@
 //! An image's runtime configuration.
 
 use std::io::{self, Read};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use nix::sys::signal::Signal;
 use serde_json::Value;
@@ -93,16 +93,24 @@ impl Config {
 
     /// Resolves `USER` against the accounts in the unpacked image.
     pub(crate) fn user(&self, root: &Path) -> io::Result<User> {
+        Self::find_user(self.0["User"].as_str().unwrap_or_default(), root)
+    }
+
+    /// The directory in which its build left settings and caches: `HOME`, or the home of its `USER` or of root.
+    pub(crate) fn home(&self, root: &Path) -> Option<PathBuf> {
+        let of = |user: io::Result<User>| Some(user.ok()?.account?.1);
+        let of_root = of(Self::find_user("0", root)).or_else(|| Some("/root".to_owned()));
+        let candidates = [self.environment().remove("HOME"), of(self.user(root)), of_root];
+        super::image_files::home_of(root, &candidates.into_iter().flatten().collect::<Vec<_>>())
+    }
+
+    fn find_user(named: &str, root: &Path) -> io::Result<User> {
         let read = |name: &str| {
             let file = Dir::open(root, None).and_then(|root| root.read_through_links(name.as_ref()));
             file.and_then(|file| io::read_to_string(file.take(ETC_BYTES_MAX)))
                 .unwrap_or_default()
         };
-        User::find(
-            self.0["User"].as_str().unwrap_or_default(),
-            &read("etc/passwd"),
-            &read("etc/group"),
-        )
+        User::find(named, &read("etc/passwd"), &read("etc/group"))
     }
 }
 

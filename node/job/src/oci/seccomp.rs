@@ -4,13 +4,14 @@
 //! The list is that of a Docker container with default capabilities, for 64-bit programs, plus what GPU libraries need.
 //! It serves x86-64 and arm64: arm64 lacks some of these calls, such as `open`, and has none of its own.
 
+use holdfast_executor::supervisor::setup::IdMap;
 use nix::libc::{self, ENOSYS, EPERM};
 use serde_json::{Value, json};
 
-const FILES: &str = "access cachestat chdir chmod chown chroot close close_range copy_file_range creat dup dup2 dup3 \
-    faccessat faccessat2 fadvise64 fallocate fanotify_mark fchdir fchmod fchmodat fchmodat2 fchown fchownat fcntl fdatasync \
+const FILES: &str = "access cachestat chdir chmod chroot close close_range copy_file_range creat dup dup2 dup3 \
+    faccessat faccessat2 fadvise64 fallocate fanotify_mark fchdir fchmod fchmodat fchmodat2 fcntl fdatasync \
     flock fstat fstatfs fsync ftruncate futimesat getcwd getdents getdents64 inotify_add_watch inotify_init inotify_init1 \
-    inotify_rm_watch ioctl lchown link linkat listmount lseek lstat mkdir mkdirat mknod mknodat name_to_handle_at newfstatat \
+    inotify_rm_watch ioctl link linkat listmount lseek lstat mkdir mkdirat mknod mknodat name_to_handle_at newfstatat \
     open openat openat2 readahead readlink readlinkat rename renameat renameat2 rmdir stat statfs statmount statx symlink \
     symlinkat sync sync_file_range syncfs truncate umask unlink unlinkat utime utimensat utimes \
     fgetxattr flistxattr fremovexattr fsetxattr getxattr getxattrat lgetxattr listxattr listxattrat llistxattr lremovexattr \
@@ -64,15 +65,45 @@ const NAMESPACES: i32 = libc::CLONE_NEWCGROUP
     | libc::CLONE_NEWUSER
     | libc::CLONE_NEWUTS;
 
-pub(super) fn profile() -> Value {
+/// The calls that change an owner, with the position of the uid. The gid follows it.
+const CHOWN: [(&str, u32); 4] = [("chown", 1), ("fchown", 1), ("lchown", 1), ("fchownat", 2)];
+
+fn masked(index: u32, (mask, value): (u32, u32)) -> Value {
+    json!({ "index": index, "op": "SCMP_CMP_MASKED_EQ", "value": mask, "valueTwo": value })
+}
+
+/// The masks and values of the ids that a sandbox has, and of -1, which leaves an id unchanged.
+const KNOWN_IDS: [(u32, u32); 2] = [(!(IdMap::COUNT - 1), 0), (u32::MAX, u32::MAX)];
+
+/// The masks and values of larger ids. A rule cannot compare one argument twice, so this finds a 1 beside a 0 in the
+/// upper half, which both kinds of known ids lack. -2 is `nobody` on macOS and NFS.
+fn large_ids() -> impl Iterator<Item = (u32, u32)> {
+    let pairs = (0..16).map(|bit| (0b11_u16.rotate_left(bit), 1_u16.rotate_left(bit)));
+    let upper = pairs.map(|(mask, value)| (u32::from(mask) << 16, u32::from(value) << 16));
+    upper.chain([(u32::MAX, u32::MAX - 1)])
+}
+
+/// As root, `tar x`, `rsync -a` and `cp -a` restore the owners of a directory login, and fail if they cannot. The kernel
+/// rejects ids that the user namespace lacks, so such a call succeeds without effect.
+fn chown_rules((name, uid): (&str, u32)) -> impl Iterator<Item = Value> {
+    let known = KNOWN_IDS
+        .into_iter()
+        .flat_map(|user| KNOWN_IDS.map(|group| (user, group)));
+    let allowed = known.map(move |(user, group)| {
+        json!({ "names": [name], "action": "SCMP_ACT_ALLOW", "args": [masked(uid, user), masked(uid + 1, group)] })
+    });
+    let large = large_ids().flat_map(move |id| [masked(uid, id), masked(uid + 1, id)]);
+    allowed
+        .chain(large.map(move |id| json!({ "names": [name], "action": "SCMP_ACT_ERRNO", "errnoRet": 0, "args": [id] })))
+}
+
+/// Without an image, the workload is not root, and its own uid is a large one.
+pub(super) fn profile(has_image: bool) -> Value {
     let groups = [
         FILES, IO, SOCKETS, MEMORY, PROCESSES, SCHEDULING, USERS, SIGNALS, IPC, SYSTEM, GPU,
     ];
     let allowed: Vec<_> = groups.into_iter().flat_map(str::split_whitespace).collect();
-    let allow_if = |name: &str, mask: u32, first: u32| {
-        let argument = json!({ "index": 0, "op": "SCMP_CMP_MASKED_EQ", "value": mask, "valueTwo": first });
-        json!({ "names": [name], "action": "SCMP_ACT_ALLOW", "args": [argument] })
-    };
+    let allow_if = |name: &str, mask: u32, first: u32| json!({ "names": [name], "action": "SCMP_ACT_ALLOW", "args": [masked(0, (mask, first))] });
     let mut rules = vec![
         json!({ "names": allowed, "action": "SCMP_ACT_ALLOW" }),
         json!({ "names": ABSENT, "action": "SCMP_ACT_ERRNO", "errnoRet": ENOSYS }),
@@ -80,6 +111,10 @@ pub(super) fn profile() -> Value {
     ];
     rules.extend(FAMILIES.map(|family| allow_if("socket", u32::MAX, family.cast_unsigned())));
     rules.extend(PERSONALITIES.map(|persona| allow_if("personality", u32::MAX, persona)));
+    match has_image {
+        true => rules.extend(CHOWN.into_iter().flat_map(chown_rules)),
+        false => rules.push(json!({ "names": CHOWN.map(|(name, _)| name), "action": "SCMP_ACT_ALLOW" })),
+    }
     // Only the native architecture is listed, so calls through another ABI kill the caller. runc skips names that it does not know,
     // and reports calls that are newer than all of these as absent. Before 1.2 it does that only for listed architectures.
     let native = format!("SCMP_ARCH_{}", std::env::consts::ARCH.to_uppercase());

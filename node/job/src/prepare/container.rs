@@ -141,7 +141,12 @@ impl RunRequirements {
             .then(|| scratch::file_bytes_max(context));
         let cwd = Path::new(plan.cwd.as_deref().unwrap_or(oci::WORKSPACE));
         let (inputs, checkpoints) = (self.inputs(cwd)?, self.checkpoints(cwd)?);
-        self.replace_driver_files(&plan)?;
+        plan.outputs = self
+            .job
+            .outputs
+            .iter()
+            .map(|output| normal(&cwd.join(&output.path)))
+            .collect();
         plan.binds = [
             vec![Bind::new(cache, oci::CACHE, true)],
             plan.binds,
@@ -160,6 +165,11 @@ impl RunRequirements {
         }
         setup.overrides = self.overrides(&plan, environment.as_ref(), docker.is_some());
         setup.defaults = environment.unwrap_or_default();
+        self.plan_home(&mut plan, image, setup);
+        // Docker sets it, and shells do not export theirs.
+        setup
+            .defaults
+            .extend(plan.hostname().map(|name| ("HOSTNAME".to_owned(), name)));
         let devices = plan.devices.env.iter().filter_map(|entry| entry.split_once('='));
         let interfaces = plan.network.gang().into_iter().flat_map(|_| INTERFACE_VARIABLES);
         let variables = devices.chain(interfaces.map(|name| (name, network::INTERFACE)));
@@ -180,6 +190,26 @@ impl RunRequirements {
         }
         setup.container = Some(plan.build(&context.host())?);
         Ok(())
+    }
+
+    /// Gives the container one home directory, and keeps the image's settings and caches reachable from it.
+    fn plan_home(&self, plan: &mut Plan, image: Option<&UnpackedImage>, setup: &Setup) {
+        let root = self.root_mount();
+        (plan.has_saved_layer, plan.saves_layer) = (root.is_some(), root.is_some_and(|root| root.writable));
+        let home = self.variable("HOME").or(setup.overrides.get("HOME"));
+        let fits_passwd = |home: &&String| home.starts_with('/') && !home.contains([':', '\n']);
+        plan.home = Some(
+            home.filter(fits_passwd)
+                .map_or(oci::WORKSPACE, String::as_str)
+                .to_owned(),
+        );
+        let Some(image) = image else { return };
+        let of_image = image.config.home(&image.root);
+        let cache = setup.defaults.get("XDG_CACHE_HOME").map(PathBuf::from);
+        let cache = cache.or_else(|| Some(of_image.as_ref()?.join(".cache")));
+        plan.image_cache = cache.filter(|_| self.uses_tenants_cache());
+        // A saved image has a workspace's files, whatever its command.
+        plan.image_home = of_image.filter(|_| root.is_some() || plan.home.as_deref() == Some(oci::WORKSPACE));
     }
 
     fn volumes(&self, context: &JobContext) -> io::Result<Vec<Bind>> {

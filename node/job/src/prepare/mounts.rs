@@ -6,27 +6,20 @@
 use std::fs;
 use std::io;
 use std::os::unix::fs::{chown, symlink};
-use std::path::{Path, PathBuf};
 
 use holdfast_checkpoint::Error;
 use holdfast_executor::supervisor::pause;
 use holdfast_executor::supervisor::record::WORK_DIR;
-use holdfast_executor::supervisor::setup::{LAYER_DIR, Setup, UPPER_DIR, WORKSPACE_PATH, WORKSPACE_VARIABLE};
+use holdfast_executor::supervisor::setup::{LAYER_DIR, Setup, WORKSPACE_PATH, WORKSPACE_VARIABLE};
 use holdfast_proto::volume::Mount;
 use rustix::thread::CapabilitySet;
 
 use super::RunRequirements;
 use crate::context::{JobContext, MOUNTS_DIR, TMP_DIR};
-use crate::oci::{Bind, Plan};
+use crate::oci::Bind;
 use crate::preparation::Preparation;
 use crate::tool::NODE_FAULT;
-use crate::tree::Dir;
 use crate::{failed, scratch, volume};
-
-/// Lists the paths at which the previous run mounted driver files. Stored in a workspace's layer, hidden from the
-/// workload.
-const DRIVER_LIST: &str = "holdfast/driver-files.json";
-const DRIVER_LIST_BYTES_MAX: u64 = 1 << 20;
 
 impl RunRequirements {
     /// Returns the mount of the run's workspace or saved image.
@@ -151,42 +144,5 @@ impl RunRequirements {
             .overrides
             .extend(self.variable("HOME").is_none().then(|| ("HOME".to_owned(), home)));
         Ok(())
-    }
-
-    /// Removes the empty mount points of the previous run's driver files. On another node they would look like a broken
-    /// driver.
-    pub(super) fn replace_driver_files(&self, plan: &Plan) -> io::Result<()> {
-        let Some(image) = plan.image.as_ref().filter(|_| self.root_mount().is_some()) else {
-            return Ok(());
-        };
-        let (upper, image) = (
-            Dir::open(&self.request.folder.join(LAYER_DIR).join(UPPER_DIR), None)?,
-            Dir::open(image, None)?,
-        );
-        let listed = upper
-            .read(DRIVER_LIST.as_ref())
-            .and_then(|list| io::read_to_string(io::Read::take(list, DRIVER_LIST_BYTES_MAX)));
-        let earlier: Vec<PathBuf> = serde_json::from_str(&listed.unwrap_or_default()).unwrap_or_default();
-        let current: Vec<_> = plan
-            .devices
-            .mounts
-            .iter()
-            .map(|mount| image.resolve_links(&mount.container_path))
-            .collect();
-        if earlier == current {
-            return Ok(());
-        }
-        let is_empty = |path: &&Path| {
-            upper
-                .read(path)
-                .and_then(|file| file.metadata())
-                .is_ok_and(|found| found.len() == 0)
-        };
-        earlier
-            .iter()
-            .filter_map(|path| path.strip_prefix("/").ok())
-            .filter(is_empty)
-            .try_for_each(|path| upper.remove(path))?;
-        Ok(serde_json::to_writer(upper.overwrite(DRIVER_LIST.as_ref())?, &current)?)
     }
 }

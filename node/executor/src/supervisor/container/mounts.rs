@@ -10,6 +10,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, chown, symlink};
 use std::path::Path;
 
+use holdfast_base::tree::Dir;
 use nix::errno::Errno;
 use nix::libc;
 use nix::mount::{MsFlags, mount};
@@ -20,9 +21,10 @@ use nix::sys::wait::waitpid;
 use rustix::fs::{OFlags, ResolveFlags};
 use serde_json::{Value, json};
 
+use crate::image_setup::{IMAGE_MOUNT, Lower, Overlay};
 use crate::supervisor::process::{self, ForkSide};
 use crate::supervisor::record::WORK_DIR;
-use crate::supervisor::setup::{Extras, IdMap, LAYER_DIR, ROOT_MOUNT, STAGE, UPPER_DIR, WORKSPACE_MOUNT};
+use crate::supervisor::setup::{Extras, IdMap, LAYER_DIR, ROOT_MOUNT, STAGE, UPPER_DIR};
 
 /// Opens a new user namespace with this mapping.
 fn user_namespace(ids: IdMap) -> io::Result<File> {
@@ -109,14 +111,14 @@ fn overlay(lower: &str, upper: &str, work: &str, target: &str) -> io::Result<()>
 }
 
 /// Mounts the image below a writable layer. Without an image, the root is empty but for its mounts.
-pub(super) fn root(image: Option<&Path>, run_dir: &Path, extras: &Extras) -> io::Result<()> {
+pub(super) fn root(image: Option<&Path>, run_dir: &Path, extras: &Extras, overlays: &[Overlay]) -> io::Result<()> {
     let owner = extras.ids.map(|ids| ids.root);
     let Some(image) = image else {
         return fs::create_dir(ROOT_MOUNT).and_then(|()| chown(ROOT_MOUNT, owner, owner));
     };
     match extras.ids.filter(|_| extras.idmapped) {
-        Some(ids) => bind(image, "image".as_ref(), 0, Some(&user_namespace(ids)?))?,
-        None => symlink(image, "image")?,
+        Some(ids) => bind(image, IMAGE_MOUNT.as_ref(), 0, Some(&user_namespace(ids)?))?,
+        None => symlink(image, IMAGE_MOUNT)?,
     }
     symlink(run_dir, "run")?;
     let upper = format!("run/{LAYER_DIR}/{UPPER_DIR}");
@@ -130,13 +132,18 @@ pub(super) fn root(image: Option<&Path>, run_dir: &Path, extras: &Extras) -> io:
         fs::create_dir_all(&path).and_then(|()| chown(path, owner, owner))?;
     }
     // The layer's top is the container's `/`, which some images let their own user write.
-    let top = Path::new("image").metadata()?;
+    let top = Path::new(IMAGE_MOUNT).metadata()?;
     chown(&upper, Some(top.uid()), Some(top.gid()))?;
     fs::set_permissions(&upper, Permissions::from_mode(top.mode() | 0o755))?;
-    overlay("image", &upper, &format!("run/{LAYER_DIR}/work"), ROOT_MOUNT)?;
-    if extras.has_workspace {
-        let (upper, work) = (format!("run/{WORK_DIR}"), format!("run/{LAYER_DIR}/workspace"));
-        overlay("image/workspace", &upper, &work, WORKSPACE_MOUNT)?;
+    overlay(IMAGE_MOUNT, &upper, &format!("run/{LAYER_DIR}/work"), ROOT_MOUNT)?;
+    for each in overlays {
+        let open = |lower: &Lower| Dir::open(&lower.root, None)?.descend(&lower.path)?.handle("".as_ref());
+        // Another of the tenant's workloads may have just deleted a cache.
+        let opened: Vec<_> = each.lower.iter().flat_map(open).collect();
+        // Descriptors keep the tenant's names out of the options.
+        let lower = opened.iter().map(|fd| format!("/proc/self/fd/{}", fd.as_raw_fd()));
+        let (upper, work) = (format!("run/{}", each.upper), format!("run/{LAYER_DIR}/{}", each.name));
+        overlay(&lower.collect::<Vec<_>>().join(":"), &upper, &work, &each.name)?;
     }
     Ok(())
 }

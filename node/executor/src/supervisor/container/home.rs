@@ -1,0 +1,57 @@
+//! Makes a container's `/etc/passwd` agree with `HOME`. OpenSSH, `sudo -i` and Java read only the former.
+
+use std::fs::File;
+use std::io::{self, Read};
+use std::os::fd::AsRawFd;
+use std::os::unix::fs::FileExt;
+
+use holdfast_base::tree::Dir;
+
+use crate::supervisor::setup::ROOT_MOUNT;
+
+/// More than any `/etc/passwd` of an image.
+const PASSWD_BYTES_MAX: u64 = 4 << 20;
+const UID_FIELD: usize = 2;
+const HOME_FIELD: usize = 5;
+
+/// Edits the file in the container's mounted root. A bind mount would break `useradd`, which renames over it.
+pub(super) fn set(uid: u32, home: &str) -> io::Result<()> {
+    let Ok(file) = Dir::open(ROOT_MOUNT.as_ref(), None)?.read_through_links("etc/passwd".as_ref()) else {
+        return Ok(());
+    };
+    let mut passwd = Vec::new();
+    let is_whole = (&file).take(PASSWD_BYTES_MAX).read_to_end(&mut passwd)? < PASSWD_BYTES_MAX as usize;
+    let edited = with_home(&passwd, uid, home);
+    if is_whole && edited != passwd {
+        let reopened = format!("/proc/self/fd/{}", file.as_raw_fd());
+        let file = File::options().write(true).open(reopened)?;
+        file.write_all_at(&edited, 0)?;
+        file.set_len(edited.len() as u64)?;
+    }
+    Ok(())
+}
+
+fn with_home(passwd: &[u8], uid: u32, home: &str) -> Vec<u8> {
+    let uid = uid.to_string();
+    let lines = passwd.split(|byte| *byte == b'\n').map(|line| {
+        let mut fields: Vec<_> = line.split(|byte| *byte == b':').collect();
+        if fields.len() > HOME_FIELD && fields[UID_FIELD] == uid.as_bytes() {
+            fields[HOME_FIELD] = home.as_bytes();
+        }
+        fields.join(&b':')
+    });
+    lines.collect::<Vec<_>>().join(&b'\n')
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_users_home_changes() {
+        let passwd = b"root:x:0:0:R\xe9:/root:/bin/bash\nbroken\napp:x:10:0::/root:/bin/sh\n";
+        let edited = b"root:x:0:0:R\xe9:/workspace:/bin/bash\nbroken\napp:x:10:0::/root:/bin/sh\n";
+        assert_eq!(with_home(passwd, 0, "/workspace"), edited);
+        assert_eq!(with_home(passwd, 7, "/workspace"), passwd);
+    }
+}
