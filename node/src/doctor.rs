@@ -10,6 +10,7 @@ pub(crate) mod framework;
 pub(crate) mod gpu;
 pub(crate) mod host;
 pub(crate) mod node;
+pub(crate) mod peers;
 pub(crate) mod protection;
 pub(crate) mod rdma;
 mod tools;

@@ -9,6 +9,7 @@ pub mod boot;
 pub mod cli;
 pub mod config;
 mod doctor;
+mod ports;
 
 #[doc(hidden)]
 pub use self::compat::*;

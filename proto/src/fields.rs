@@ -332,7 +332,9 @@ impl Fields {
         let disk = self.host.iter().filter(|host| host.disk_full || host.takes_backups);
         let deaths = self.host.iter().flat_map(|host| &host.died_handling);
         let is_interruption = |mail: &&Mail| matches!(mail.topic, MailTopic::Interrupted { .. });
+        let paths = self.host.iter().flat_map(|host| &host.blocked_paths);
         versions
+            .chain(paths.map(|_| version::RELEASE_0_4))
             .chain(
                 self.mail
                     .as_deref()

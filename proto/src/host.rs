@@ -54,6 +54,9 @@ pub struct HostReport {
     /// [`crate::version::RELEASE_0_4`].
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub died_handling: Vec<crate::id::LeaseId>,
+    /// The nodes with which it cannot exchange a gang's traffic; from cluster version [`crate::version::RELEASE_0_4`].
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub blocked_paths: Vec<crate::port::BlockedPath>,
 }
 
 /// The most leases in [`HostReport::died_handling`].

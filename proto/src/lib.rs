@@ -53,6 +53,8 @@ pub mod node_lease;
 pub mod origin;
 pub mod outage;
 pub mod placement;
+#[doc(hidden)]
+pub mod port;
 pub mod preemption;
 pub mod rejection;
 pub mod reservation;

@@ -58,7 +58,7 @@ impl Exit {
 }
 
 /// Rendezvous ports: below Linux's ephemeral range, and clear of PyTorch's defaults 29400 and 29500.
-const MASTER_PORTS: std::ops::Range<u16> = 21_000..26_000;
+pub(crate) const MASTER_PORTS: std::ops::Range<u16> = 21_000..26_000;
 
 /// Returns the rendezvous port of a lease whose rank 0 is on `leader`, after `collisions` ports that were taken.
 #[must_use]

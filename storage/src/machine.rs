@@ -29,6 +29,7 @@ pub mod map;
 pub mod meter;
 mod node_lease;
 pub mod owner;
+mod paths;
 mod precedence;
 pub mod queue;
 pub mod quota;

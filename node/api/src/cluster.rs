@@ -32,6 +32,7 @@ pub async fn status(State(api): State<Api>, caller: Caller, reading: Reading) ->
     if caller.role == Role::Operator {
         status.warnings.extend(replica_warnings(&reading.state));
         status.warnings.extend(launch_warning(&reading.state));
+        status.warnings.extend(path_warning(&reading.state));
         status.warnings.extend(disk_warning(&api, &reading.state).await);
         status.warnings.extend(quarantine_warning(&reading.state));
         status.warnings.extend(drained_quorum_warning(&reading.state));
@@ -132,6 +133,17 @@ fn launch_warning(state: &Machine) -> Option<ClusterWarning> {
         message: format!(
             "launches keep failing on {nodes}; run `holdfast doctor` there, and `holdfast node uncordon NODE` after the repair"
         ),
+    })
+}
+
+fn path_warning(state: &Machine) -> Option<ClusterWarning> {
+    let paths = state
+        .blocked_paths()
+        .map(|(from, path)| state.describe_path(from, path));
+    let paths = abbreviated_list(std::collections::BTreeSet::from_iter(paths))?;
+    Some(ClusterWarning {
+        code: "paths-blocked".to_owned(),
+        message: format!("{paths}; such jobs avoid those pairs of nodes until the network is repaired"),
     })
 }
 

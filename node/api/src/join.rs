@@ -13,8 +13,9 @@ use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
 use holdfast_base::join::{JoinRequest, PROBE_HEADER};
 use holdfast_client::wire::FORWARDED;
-use holdfast_client::wire::cluster::JoinResponse;
+use holdfast_client::wire::cluster::{ClusterWarning, JoinResponse};
 use holdfast_client::wire::problem::code;
+use holdfast_proto::command::Command;
 
 use crate::backend::AdmitError;
 use crate::body::{IdempotencyKey, JsonBody};
@@ -30,18 +31,31 @@ pub async fn join(
     headers: HeaderMap,
     JsonBody(join_request): JsonBody<JoinRequest>,
 ) -> Result<Response, Failure> {
-    if headers.contains_key(PROBE_HEADER) {
-        probe::check(&api, &join_request).await?;
-    }
+    let closed_ports = match headers.get(PROBE_HEADER) {
+        Some(header) => probe::check(&api, &join_request, header).await?,
+        None => None,
+    };
     match api.parts().admit.admit(join_request.clone()).await {
         Ok(answer) => {
-            let warnings = Vec::from_iter(cluster::too_few_nodes(&api.parts().committed.state()));
-            Ok(Json(JoinResponse { answer, warnings }).into_response())
+            let state = api.parts().committed.state();
+            let warnings = cluster::too_few_nodes(&state).into_iter().chain(closed_ports).collect();
+            let peers = match join_request.command() {
+                Ok(Command::AdmitNode { spec, .. }) => state.peer_ports(spec.node, spec.role),
+                _ => Vec::new(),
+            };
+            Ok(Json(JoinResponse {
+                answer,
+                warnings,
+                peers,
+            })
+            .into_response())
         }
         Err(AdmitError::Refused { rejection, index }) => Err(Failure::rejected(rejection, Some(index))),
         Err(AdmitError::Malformed { reason }) => Err(Failure::bad_request(reason)),
         Err(AdmitError::Unknown { reason }) => Err(Failure::unknown(request, &reason)),
-        Err(AdmitError::NotHere) if !headers.contains_key(FORWARDED) => forward_to_voter(&api, &join_request).await,
+        Err(AdmitError::NotHere) if !headers.contains_key(FORWARDED) => {
+            forward_to_voter(&api, &join_request, closed_ports).await
+        }
         Err(error @ AdmitError::NotHere) => Err(Failure::new(
             StatusCode::MISDIRECTED_REQUEST,
             code::NOT_HERE,
@@ -51,7 +65,11 @@ pub async fn join(
 }
 
 /// Forwards a join to each voter in turn, and returns the response of the first that can sign certificates.
-async fn forward_to_voter(api: &Api, join_request: &JoinRequest) -> Result<Response, Failure> {
+async fn forward_to_voter(
+    api: &Api,
+    join_request: &JoinRequest,
+    warning: Option<ClusterWarning>,
+) -> Result<Response, Failure> {
     let state = api.parts().committed.state();
     let others = state.cluster.voters.iter().filter(|voter| **voter != api.parts().node);
     let addresses: Vec<String> = others
@@ -73,6 +91,10 @@ async fn forward_to_voter(api: &Api, join_request: &JoinRequest) -> Result<Respo
         let Ok(body) = upstream.bytes().await else {
             break;
         };
+        if let (Some(warning), Ok(mut admitted)) = (&warning, serde_json::from_slice::<JoinResponse>(&body)) {
+            admitted.warnings.push(warning.clone());
+            return Ok(Json(admitted).into_response());
+        }
         let mut response = (status, body).into_response();
         if let Some(kind) = kind {
             response.headers_mut().insert(CONTENT_TYPE, kind);

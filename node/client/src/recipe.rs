@@ -17,6 +17,8 @@ files!(
     "fpga.toml",
     "lammps.in",
     "lammps.toml",
+    "ray_cluster.py",
+    "ray_cluster.toml",
     "vllm.toml"
 );
 

@@ -1,4 +1,6 @@
-//! Container checks for `holdfast doctor`, which runs outside the daemon and does not modify the node.
+//! Container and network checks for `holdfast doctor` and `join`, which run outside the daemon and do not modify the node.
+
+mod ports;
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -10,6 +12,8 @@ use holdfast_executor::supervisor::record;
 use holdfast_proto::host::{Containers, HostReport};
 use serde::{Deserialize, Serialize};
 
+pub(crate) use self::ports::record_peers;
+pub use self::ports::{Reachability, peers, reach};
 use crate::cdi::generate::generate;
 use crate::cdi::{Edits, Specs};
 use crate::context::{Config, Host, JobContext, TRIAL_TIMEOUT_MS, printable};

@@ -9,6 +9,7 @@
 //! `volume` captures and restores the directories of workspaces and volumes.
 //!
 //! `devices` verifies the `cdi` specs of GPUs, and `probe` reports what is broken on the node, as found by `trial` containers.
+//! `paths` tests a gang's `network` before its start.
 //!
 //! Images, inputs and each Hugging Face `model` pass through `download`, which copies them from another node's `download_cache` if it can.
 //!
@@ -51,6 +52,7 @@ pub mod mpi;
 mod network;
 mod oci;
 mod output;
+mod paths;
 mod preparation;
 mod prepare;
 mod probe;

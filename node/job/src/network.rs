@@ -1,5 +1,8 @@
 //! Plans a workload's network: a VXLAN between the ranks of a gang, or a filter for a sandbox that must be on the host's network.
 
+pub(crate) mod endpoint;
+mod netlink;
+
 use std::fmt::Write as _;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs, UdpSocket};
@@ -9,19 +12,20 @@ use holdfast_executor::supervisor::setup::{
     Extras, Filter, HOST_LOOPBACK, IdMap, METADATA_NETWORKS, NETWORK_FILE, Step,
 };
 use holdfast_proto::node::NodeAddress;
+use holdfast_proto::port::TUNNEL_PORT;
 
 use crate::context::JobContext;
 use crate::failed;
 use crate::tool::{self, NODE_FAULT};
 
-/// The UDP port of the tunnels, on every node.
-const TUNNEL_PORT: u16 = 7_499;
 /// Tunnels send from ports below this, which no sandbox can use on a host. So none can forge another's packets.
 const PRIVILEGED_PORTS: u16 = 1_024;
 /// The interface of the private network.
 pub(crate) const INTERFACE: &str = "eth0";
 /// The VXLAN device attached to that interface.
 const TUNNEL: &str = "vxlan0";
+/// The device of slirp4netns, which is attached to it too, and its MTU.
+const UPLINK: (&str, u32) = ("tap0", 65_520);
 /// Rank 0 has the first address. The network is reserved for benchmarks, so it hides no real host.
 const NETWORK: (Ipv4Addr, u32) = (Ipv4Addr::new(198, 19, 0, 0), 20);
 /// Caps the MTU at jumbo frame size, because loopback reports a larger one.
@@ -101,6 +105,27 @@ fn mtu_to(host: IpAddr) -> io::Result<u32> {
     Ok(mtu?.min(MTU_MAX).saturating_sub(headers))
 }
 
+/// The MTU of the tunnel between these hosts.
+pub(crate) fn mtu_of(hosts: &[IpAddr]) -> io::Result<u32> {
+    let mtus: io::Result<Vec<u32>> = hosts.iter().map(|host| mtu_to(*host)).collect();
+    Ok(mtus.map_err(misconfigured)?.into_iter().min().unwrap_or(0))
+}
+
+/// Locates another node's endpoint for a node with the addresses `own`. `None` if there is no route to it.
+pub(crate) fn target(own: &[SocketAddr], peer: Vec<SocketAddr>, vni: u32) -> Option<endpoint::Target> {
+    let host = *one_family(&[peer, own.to_vec()]).ok()?.first()?;
+    Some(endpoint::Target {
+        host,
+        vni,
+        mtu: mtu_to(host).ok()?,
+    })
+}
+
+/// The arguments of `ip link add` for a tunnel. Devices share the port only if they agree on these.
+fn vxlan(vni: u32) -> String {
+    format!("type vxlan id {vni} dstport {TUNNEL_PORT} srcport 1 {PRIVILEGED_PORTS} nolearning udpcsum")
+}
+
 fn batch(program: Tool, flags: &[&str], input: String) -> io::Result<Step> {
     Ok(Step {
         program: program.find().map_err(misconfigured)?,
@@ -114,28 +139,34 @@ fn batch(program: Tool, flags: &[&str], input: String) -> io::Result<Step> {
 }
 
 /// Plans a rank's VXLAN tunnel. All peer addresses are static, so it needs no MAC learning or broadcast.
+///
+/// Programs take the first address, the first interface or that of the default route for their own. So, as under Docker,
+/// a rank has one address, on the interface that has all its routes: a bridge over the tunnel and the uplink.
 fn tunnel(gang: &str, rank: u32, hosts: &[IpAddr], extras: &mut Extras) -> io::Result<()> {
-    let mtus: io::Result<Vec<u32>> = hosts.iter().map(|host| mtu_to(*host)).collect();
-    let mtu = mtus.map_err(misconfigured)?.into_iter().min().unwrap_or(0);
-    // The device is created from the host's namespace, so its UDP socket stays there.
+    let (mtu, (network, bits), (uplink, uplink_mtu)) = (mtu_of(hosts)?, NETWORK, UPLINK);
+    // The tunnel is created from the host's namespace, so its UDP socket stays there.
     let create = format!(
-        "link add name {TUNNEL} netns ./{NETWORK_FILE} mtu {mtu} type vxlan id {} dstport {TUNNEL_PORT} \
-         srcport 1 {PRIVILEGED_PORTS} nolearning udpcsum\n",
-        vni_of(gang, rank),
+        "link add name {INTERFACE} netns ./{NETWORK_FILE} address {} type bridge mcast_snooping 0\n\
+         link add name {TUNNEL} netns ./{NETWORK_FILE} mtu {mtu} {}\n",
+        mac_of(rank),
+        vxlan(vni_of(gang, rank)),
     );
     let family = if hosts.iter().all(IpAddr::is_ipv4) { "-4" } else { "-6" };
     extras.host_steps.push(batch(Tool::Ip, &[family], create)?);
     // Between two nodes on one host, VXLAN hands a packet over with the sender's route. The bridge drops that route.
+    // Only the route to the peers has the tunnel's MTU, because slirp4netns is slow with small packets.
     let mut addresses = format!(
-        "link add {INTERFACE} address {} type bridge mcast_snooping 0\n\
-         link set {INTERFACE} addrgenmode none\n\
+        "link set {INTERFACE} addrgenmode none\n\
          link set {TUNNEL} addrgenmode none\n\
+         link set {uplink} addrgenmode none\n\
+         address flush dev {uplink}\n\
          link set {TUNNEL} master {INTERFACE} up\n\
-         address add {}/{} dev {INTERFACE}\n\
-         link set {INTERFACE} up\n",
-        mac_of(rank),
+         link set {uplink} master {INTERFACE}\n\
+         address add {}/{bits} dev {INTERFACE} noprefixroute\n\
+         link set {INTERFACE} mtu {uplink_mtu} up\n\
+         route add {network}/{bits} dev {INTERFACE} mtu {mtu}\n\
+         route add default via {HOST_LOOPBACK} dev {INTERFACE} onlink\n",
         address_of(rank),
-        NETWORK.1
     );
     let mut routes = String::new();
     for (peer, host) in (0..).zip(hosts).filter(|(peer, _)| *peer != rank) {
@@ -145,6 +176,8 @@ fn tunnel(gang: &str, rank: u32, hosts: &[IpAddr], extras: &mut Extras) -> io::R
             "neighbour add {address} lladdr {mac} dev {INTERFACE} nud permanent"
         );
         let _ = writeln!(routes, "fdb add {mac} dev {TUNNEL} dst {host} vni {vni} self");
+        // The bridge would flood the frame to slirp4netns too, which ignores its destination.
+        let _ = writeln!(routes, "fdb add {mac} dev {TUNNEL} master static");
     }
     extras.steps = vec![batch(Tool::Ip, &[], addresses)?, batch(Tool::Bridge, &[], routes)?];
     Ok(())

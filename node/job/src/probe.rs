@@ -16,6 +16,7 @@ use crate::cdi::Edits;
 use crate::confine::{self, Role};
 use crate::context::{JobContext, printable};
 use crate::devices::Devices;
+use crate::paths::Paths;
 use crate::trial::{self, Trial};
 use crate::{diagnosis, network, oci, tool};
 
@@ -28,15 +29,16 @@ const RETRY_MS: u64 = 15_000;
 pub(crate) async fn run(
     context: Arc<JobContext>,
     devices: Arc<Devices>,
+    paths: Arc<Paths>,
     host: watch::Sender<HostReport>,
     launch_failed: Arc<Notify>,
 ) {
     let (mut changes, mut trials) = (host.subscribe(), Trials::default());
     loop {
         changes.mark_unchanged();
-        let (devices, host) = (devices.clone(), host.clone());
+        let (devices, paths, host) = (devices.clone(), paths.clone(), host.clone());
         let probe = move |context: &JobContext| {
-            update(context, &devices, &host, &mut trials);
+            update(context, &devices, &paths, &host, &mut trials);
             trials
         };
         trials = context.blocking(Work::Own, probe).await;
@@ -51,7 +53,13 @@ fn describe(error: io::Error) -> String {
     printable(&error.to_string())
 }
 
-fn update(context: &JobContext, devices: &Devices, host: &watch::Sender<HostReport>, trials: &mut Trials) {
+fn update(
+    context: &JobContext,
+    devices: &Devices,
+    paths: &Paths,
+    host: &watch::Sender<HostReport>,
+    trials: &mut Trials,
+) {
     let (report, is_root) = (host.borrow().clone(), rustix::process::geteuid().is_root());
     let (edits, adapters) = match is_root {
         true => devices.of_node(context, &report),
@@ -67,7 +75,7 @@ fn update(context: &JobContext, devices: &Devices, host: &watch::Sender<HostRepo
     let programs = [Tool::Ip, Tool::Bridge, Tool::Nft];
     let network_problem = match sandbox_problem {
         None => trials.check(context, "network", &programs, &Edits::default(), || {
-            network::trial(context)
+            network::trial(context).and_then(|()| paths.endpoint(context).map(drop))
         }),
         Some(_) => programs.iter().find_map(|program| program.find().err().map(describe)),
     };

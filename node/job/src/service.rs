@@ -34,6 +34,7 @@ use crate::admission::Work;
 use crate::context::JobContext;
 use crate::devices::Devices;
 use crate::output::OutputSaver;
+use crate::paths::{self, Paths};
 use crate::prepare::RunRequirements;
 use crate::scratch::{self, storage};
 use crate::standby::Standby;
@@ -52,6 +53,7 @@ pub struct Jobs {
     standby: Standby,
     commands: Commands,
     devices: Arc<Devices>,
+    paths: Arc<Paths>,
     /// Makes the probe repeat its trials.
     launch_failed: Arc<Notify>,
 }
@@ -104,9 +106,13 @@ impl Jobs {
                 .is_some_and(|context| scratch::is_disk_to_blame(&context, run))
         };
         context.engine.on_failure(is_node_fault);
+        context
+            .runtime
+            .spawn(paths::run(context.clone(), jobs.paths.clone(), host.clone()));
         context.runtime.spawn(probe::run(
             context.clone(),
             jobs.devices.clone(),
+            jobs.paths.clone(),
             host,
             jobs.launch_failed.clone(),
         ));
@@ -129,6 +135,7 @@ impl Jobs {
             standby: Standby::default(),
             commands: Commands::default(),
             devices: Arc::new(Devices::new(host)),
+            paths: Arc::default(),
             launch_failed: Arc::default(),
         })
     }
@@ -137,7 +144,9 @@ impl Jobs {
     pub async fn prepare(&self, request: &PrepareRequest) -> Result<(), String> {
         let requirements = RunRequirements::of(&(self.context.state)(), request, self.devices.clone());
         let (work, request) = (Work::Preparation(request.run.lease), request.clone());
+        let paths = self.paths.clone();
         let prepare = move |context: &JobContext| {
+            paths.check(context, &request)?;
             fpga::claim(context, request.run, &request.work.allocation.devices)?;
             requirements?.map_or(Ok(()), |requirements| requirements.prepare(context))?;
             crate::defaults::write(&(context.state)(), &request)

@@ -21,6 +21,8 @@ pub mod linger;
 pub mod memory;
 pub mod quic;
 pub mod rate_limit;
+#[doc(hidden)]
+pub mod reach;
 pub mod router;
 pub mod tls;
 

@@ -11,6 +11,7 @@ use holdfast_proto::id::{LeaseId, NodeId, TenantId};
 use holdfast_proto::label::Label;
 use holdfast_proto::lease::ResourceRequest;
 use holdfast_proto::placement::Allocation;
+use holdfast_proto::port::BlockedPath;
 use holdfast_proto::time::Timestamp;
 use holdfast_storage::machine::state::Lease;
 use holdfast_storage::machine::{HostNeeds, State};
@@ -119,6 +120,29 @@ impl<'a> Demand<'a> {
         plan.iter()
             .flat_map(|member| &member.devices)
             .any(|device| self.avoids(*device))
+    }
+
+    /// Returns the blocked paths between a plan's nodes that would stop the lease, each with the node that reports it.
+    pub(crate) fn blocked_paths(&self, plan: &[Allocation]) -> Vec<(NodeId, BlockedPath)> {
+        let Some(LeaseContext(state, lease)) = self.context.filter(|_| plan.len() > 1) else {
+            return Vec::new();
+        };
+        let reported = plan.iter().flat_map(|member| state.blocked_paths_of(member.node));
+        let inside =
+            reported.filter(|(from, path)| *from != path.node && plan.iter().any(|member| member.node == path.node));
+        inside
+            .filter(|(_, path)| state.is_stopped_by(lease, path.blockage))
+            .collect()
+    }
+
+    /// Describes a blocked path between two nodes that could run the lease now, if it needs several.
+    pub(crate) fn describe_blocked_path(&self, is_candidate: impl Fn(NodeId) -> bool) -> Option<String> {
+        let LeaseContext(state, lease) = self.context.filter(|_| !self.single_node)?;
+        let mut paths = state
+            .blocked_paths()
+            .filter(|(_, path)| state.is_stopped_by(lease, path.blockage));
+        let (from, path) = paths.find(|(from, path)| is_candidate(*from) && is_candidate(path.node))?;
+        Some(state.describe_path(from, path))
     }
 
     /// Devices that each node must provide, when the node count is fixed.

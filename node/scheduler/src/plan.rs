@@ -9,8 +9,9 @@
 //! 5. Nodes that are not voters.
 //! 6. The packer's cheapest single node, or else the fewest nodes, in one zone.
 //!
-//! The `locality` module then moves ranks to their data.
+//! The `locality` module then moves ranks to their data, and `connected` avoids nodes that cannot reach each other.
 
+mod connected;
 pub(crate) mod locality;
 pub(crate) mod spread;
 
@@ -46,6 +47,10 @@ pub fn plan(view: &ClusterView, demand: &BaseDemand<'_>) -> Result<Vec<Allocatio
 
 /// Finds a complete placement: on the cheapest single node if one fits, or else across several.
 pub(crate) fn find(view: &ClusterView, packing: Option<&mut Packing>, demand: &Demand<'_>) -> Option<Vec<Allocation>> {
+    connected::repair(view, demand, find_preferred(view, packing, demand)?)
+}
+
+fn find_preferred(view: &ClusterView, packing: Option<&mut Packing>, demand: &Demand<'_>) -> Option<Vec<Allocation>> {
     // The view does not track leases without GPUs, so they get neither a forecast nor a backfill hold.
     if demand.request.is_cpu_only() {
         return None;

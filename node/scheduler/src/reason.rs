@@ -341,6 +341,18 @@ fn list(models: &[ModelName]) -> String {
 /// Diagnoses a request that does not fit.
 pub(crate) fn diagnose(view: &ClusterView, demand: &Demand<'_>) -> Reason {
     let matches = |node: &SharedNode| node.devices.iter().any(|device| demand.models.contains(&device.model));
+    let has_room = |id: NodeId| {
+        let node = view
+            .nodes
+            .get(&id)
+            .filter(|node| node.takes == Availability::Work && is_accepted(node, demand));
+        node.is_some_and(|node| demand.usable(offer(id, node, demand, &demand.models).fits) > 0)
+    };
+    if let Some(path) = demand.describe_blocked_path(has_room)
+        && max_fit_now(view, demand) >= demand.request.devices_min
+    {
+        return Reason::everywhere(path);
+    }
     let unfit = demand
         .unfit
         .iter()

@@ -1,7 +1,7 @@
 //! Joins a node to a cluster. Safe to retry after a failure at any step.
 
 use std::error::Error as _;
-use std::net::SocketAddr;
+use std::net::{SocketAddr, TcpListener};
 use std::path::Path;
 use std::sync::Arc;
 
@@ -16,6 +16,7 @@ use holdfast_base::identity::secret::Secret;
 use holdfast_base::join::{JoinRequest, JoinToken, PROBE_HEADER, Peer, TokenError, probe};
 use holdfast_client::wire::cluster::JoinResponse;
 use holdfast_client::wire::problem::Problem;
+use holdfast_job::diagnosis;
 use holdfast_net::quic::Listen;
 use holdfast_net::quic::client::ClientSocket;
 use holdfast_net::tls::{is_ca_mismatch, joining_client, lane_client};
@@ -31,6 +32,7 @@ use crate::cli::daemon::DaemonError;
 use crate::cli::error::code;
 use crate::cli::render::plain;
 use crate::config::Config;
+use crate::ports::ssh_port;
 
 /// Requests admission from the node at `address`, and stores the resulting identity.
 pub(super) fn join(config: &Config, address: &str, token: &JoinToken) -> Result<NodeSetup, DaemonError> {
@@ -45,9 +47,20 @@ pub(super) fn join(config: &Config, address: &str, token: &JoinToken) -> Result<
     let JoinResponse {
         answer: admission,
         warnings,
+        peers,
     } = super::block_on(async {
         echo_probes(&sockets.listen, key.node_id()).await?;
-        request_admission(address, token, &request, &key_path).await
+        // It accepts the cluster's probe. If the port is taken, the server will choose another.
+        let port = ssh_port(config, sockets.listen.main_port, sockets.listen.lease_port);
+        let ssh = config
+            .ssh
+            .enabled
+            .then(|| TcpListener::bind((sockets.listen.ip, port)).ok())
+            .flatten();
+        let ssh_port = ssh
+            .as_ref()
+            .and_then(|listener| Some(listener.local_addr().ok()?.port()));
+        request_admission(address, token, &request, &key_path, ssh_port).await
     })??;
     let (certificate, ca) = admission
         .verify(token, &key, OsClock.wall_ms())
@@ -64,8 +77,14 @@ pub(super) fn join(config: &Config, address: &str, token: &JoinToken) -> Result<
     stored.write(&data_dir)?;
     let (identity, file) = Identity::persist(&data_dir, label.as_str(), &key, certificate, ca)
         .map_err(|error| DaemonError::failed(&error))?;
-    for warning in warnings {
-        eprintln!("warning: {}", plain(&warning.message));
+    // These only warn: a node works without SSH or gangs, and the other end may be at fault.
+    let reached = super::block_on(diagnosis::reach((key.node_id(), sockets.address.host.clone()), &peers))?;
+    for warning in warnings
+        .into_iter()
+        .map(|warning| warning.message)
+        .chain(reached.problems)
+    {
+        eprintln!("warning: {}", plain(&warning));
     }
     Ok(NodeSetup {
         data_dir,
@@ -158,6 +177,7 @@ async fn request_admission(
     token: &JoinToken,
     request: &JoinRequest,
     key_path: &Path,
+    ssh_port: Option<u16>,
 ) -> Result<JoinResponse, DaemonError> {
     // `authority` is the CA's fingerprint.
     let tls = joining_client(token.authority).map_err(|error| DaemonError::failed(&error))?;
@@ -171,7 +191,10 @@ async fn request_admission(
         .map_err(|error| DaemonError::failed(&error))?;
     let sent = client
         .post(format!("https://{address}/v1/join"))
-        .header(PROBE_HEADER, "1")
+        .header(
+            PROBE_HEADER,
+            ssh_port.map_or_else(|| "1".to_owned(), |port| format!("ssh={port}")),
+        )
         .json(request)
         .send()
         .await;
@@ -267,7 +290,7 @@ mod tests {
             bulk_port: 3,
         };
         let request = JoinRequest::new(&token, &key, "a".parse().unwrap(), "z".parse().unwrap(), node_address);
-        let error = request_admission(&address, &token, &request, Path::new(""))
+        let error = request_admission(&address, &token, &request, Path::new(""), None)
             .await
             .unwrap_err();
         assert!(error.reason.contains("does not match the cluster at"), "{error}");

@@ -14,9 +14,8 @@ use holdfast_ssh::server::Server;
 
 use super::bootstrap::NodeSetup;
 use super::network::Network;
-use crate::config::MAIN_PORT;
+use crate::ports::ssh_port;
 
-const SSH_PORT: u16 = 7_422;
 /// A node gets the CA key when it becomes a voter, which may be at any time.
 const KEY_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -53,13 +52,7 @@ pub(super) fn start(setup: &NodeSetup, shared: &Shared, network: &Network, api: 
 
 fn listen(setup: &NodeSetup) -> io::Result<(u16, tokio::net::TcpListener)> {
     let own = &setup.sockets.listen;
-    // Nodes that share a machine have distinct UDP lease ports. Reusing that number gives each a stable TCP port.
-    let default = if own.main_port == MAIN_PORT {
-        SSH_PORT
-    } else {
-        own.lease_port
-    };
-    let wanted = setup.config.ssh.port.unwrap_or(default);
+    let wanted = ssh_port(&setup.config, own.main_port, own.lease_port);
     let listener = TcpListener::bind((own.ip, wanted)).or_else(|error| {
         let listener = TcpListener::bind((own.ip, 0))?;
         let used = listener.local_addr()?.port();

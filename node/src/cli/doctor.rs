@@ -14,7 +14,7 @@ use super::init::NodeFlags;
 use super::interrupt::{Interrupts, interrupted};
 use super::render;
 use super::terminal::Console;
-use crate::doctor::{Check, Status, cluster, containers, driver, framework, gpu, host, node, protection, rdma};
+use crate::doctor::{Check, Status, cluster, containers, driver, framework, gpu, host, node, peers, protection, rdma};
 
 #[derive(Serialize)]
 struct Report {
@@ -71,6 +71,7 @@ async fn run(args: DoctorArgs, console: &mut Console<'_>) -> Result<Vec<Check>, 
         args.timeout.0,
     ));
     checks.extend(node::ports(&config, daemon_pid.is_some()));
+    checks.extend(peers::checks(&config.data).await);
     checks.extend(protection::checks(&config.data, daemon_pid, &args.sysfs));
     checks.extend([host::disk(&config.data), host::clock()]);
     let credentials = credentials(console).map(|found| Ok(found?));

@@ -8,8 +8,9 @@ use holdfast_device::sysfs::{attribute, entries};
 use holdfast_proto::node::NodeAddress;
 use serde::Deserialize;
 
-use super::Check;
+use super::{Check, Status};
 use crate::config::{BULK_PORT, Config, LEASE_PORT, MAIN_PORT};
+use crate::ports::ssh_port;
 
 /// The node's settings at its last start.
 #[derive(Deserialize)]
@@ -64,7 +65,22 @@ pub(crate) fn ports(config: &Config, is_running: bool) -> Vec<Check> {
             is_running && address.port() == stored,
         )
     });
-    checks.into()
+    let wanted = ssh_port(config, node.port.unwrap_or(main), node.lease_port.unwrap_or(lease));
+    let ssh = config.ssh.enabled.then(|| {
+        let address = SocketAddr::new(node.bind.unwrap_or(ip), wanted);
+        let check = port(
+            &format!("TCP {address} (SSH)"),
+            "`port` under [ssh]",
+            TcpListener::bind(address).map(drop),
+            is_running,
+        );
+        // The server falls back to a free port.
+        Check {
+            status: check.status.min(Status::Warning),
+            ..check
+        }
+    });
+    checks.into_iter().chain(ssh).collect()
 }
 
 fn port(socket: &str, flag: &str, bound: io::Result<()>, is_ours: bool) -> Check {
@@ -88,7 +104,6 @@ fn port(socket: &str, flag: &str, bound: io::Result<()>, is_ours: bool) -> Check
 mod tests {
     use std::io::ErrorKind::{AddrInUse, AddrNotAvailable};
 
-    use super::super::Status;
     use super::super::tests::assert_check;
     use super::*;
 

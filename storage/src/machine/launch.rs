@@ -91,6 +91,23 @@ impl State {
             if self.launch_backoff(lease).is_some() {
                 unable.extend(lease.failed_on.iter().map(|node| (*node, true)));
             }
+            // A blocked path is an outage only for a lease that cannot stay on one node.
+            let (nodes, devices) = (self.lease_fields(lease.id()).nodes, lease.requested.request.devices_min);
+            for (from, path) in self
+                .blocked_paths()
+                .filter(|(_, path)| self.is_stopped_by(lease, path.blockage))
+            {
+                let ends = [from, path.node];
+                let is_reserved = |node: &NodeId| {
+                    let made = self.reservations.get(&reservation).map(|found| &found.made);
+                    made.is_some_and(|made| made.allocations.iter().any(|part| part.node == *node))
+                };
+                if ends.iter().all(is_reserved)
+                    && (nodes > Some(1) || ends.iter().all(|node| self.device_count(*node) < devices))
+                {
+                    unable.extend(ends.map(|node| (node, true)));
+                }
+            }
             for (node, why) in self.unfit_nodes(self.needs_of(lease)) {
                 let feature = match why {
                     Unfit::Sandbox(_) => HostFeature::Sandboxes,

@@ -19,6 +19,7 @@ use holdfast_proto::device::Device;
 use holdfast_proto::fields::Fields;
 use holdfast_proto::host::HostReport;
 use holdfast_proto::id::{Incarnation, NodeId};
+use holdfast_proto::port::{Blockage, BlockedPath};
 use holdfast_proto::setting::Setting;
 use holdfast_proto::version;
 use tokio::sync::watch;
@@ -81,14 +82,38 @@ async fn sample(mut gpus: SimDevices, telemetry: SharedTelemetry, inventory_send
 
 /// Reports that the node can sandbox. Until that commits, it gets no lease of a sandboxed tenant.
 ///
-/// About half of the starts also report RDMA and image problems. No simulated lease needs those features.
+/// About half of the starts also report RDMA and image problems. No simulated lease needs those features. They also
+/// report a blocked tunnel to another node, until the report has committed.
 async fn report_containers(node: NodeId, incarnation: Incarnation, live: LiveReplica, propose: Arc<dyn Propose>) {
     let state = live.source.state();
     let has_problems = state.cluster.level >= version::ACCOUNTING && state.applied.index % 2 == 1;
+    let peer = state
+        .present_nodes()
+        .map(|peer| peer.spec.node)
+        .find(|peer| *peer != node);
+    let peer = peer.filter(|_| has_problems && state.cluster.level >= version::RELEASE_0_4);
     drop(state);
     let mut host = HostReport::default();
     host.rdma_problem = has_problems.then(|| "drawn".to_owned());
     host.containers.get_or_insert_default().image_problem = host.rdma_problem.clone();
+    if let Some(peer) = peer {
+        let mut blocked = host.clone();
+        blocked.blocked_paths.push(BlockedPath {
+            node: peer,
+            blockage: Blockage::Tunnel,
+        });
+        report_host(node, incarnation, blocked, &live, &*propose).await;
+    }
+    report_host(node, incarnation, host, &live, &*propose).await;
+}
+
+async fn report_host(
+    node: NodeId,
+    incarnation: Incarnation,
+    host: HostReport,
+    live: &LiveReplica,
+    propose: &dyn Propose,
+) {
     let mut fields = Fields::default();
     fields.host = Some(Box::new(host.clone()));
     let labels = Vec::new();

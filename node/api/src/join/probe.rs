@@ -1,31 +1,27 @@
 //! Checks that a joining machine can be reached at the address that it advertises, before it uses up a token.
 
-use std::io;
-use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
-use std::time::Duration;
-
-use axum::http::StatusCode;
-use futures_util::future::{join_all, select_ok};
+use axum::http::{HeaderValue, StatusCode};
 use holdfast_base::join::{JoinRequest, probe};
+use holdfast_client::wire::cluster::ClusterWarning;
+use holdfast_net::reach::unreachable;
 use holdfast_proto::command::Command;
-use holdfast_proto::node::NodeSpec;
-use tokio::net::{TcpStream, UdpSocket, lookup_host};
-use tokio::time::timeout;
+use holdfast_proto::port::Port;
 
 use crate::Api;
 use crate::problem::Failure;
 use crate::read::fresh;
 
-/// Time for every port to respond.
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
-/// Time after which a datagram counts as lost.
-const RESEND_AFTER: Duration = Duration::from_millis(250);
-
 /// Probes the machine only if its join token is valid, so that nobody without one can make a node contact an address.
 /// The state machine rejects invalid tokens later.
-pub(super) async fn check(api: &Api, request: &JoinRequest) -> Result<(), Failure> {
+///
+/// A port that only one feature needs gives a warning. `header` may name the SSH port, as `ssh=PORT`.
+pub(super) async fn check(
+    api: &Api,
+    request: &JoinRequest,
+    header: &HeaderValue,
+) -> Result<Option<ClusterWarning>, Failure> {
     let Ok(Command::AdmitNode { token, secret, spec }) = request.command() else {
-        return Ok(());
+        return Ok(None);
     };
     let mut state = api.parts().committed.state();
     if !state.join_tokens.contains_key(&token) {
@@ -39,70 +35,27 @@ pub(super) async fn check(api: &Api, request: &JoinRequest) -> Result<(), Failur
             && has_uses_left
             && join.token.expires > api.parts().standing.time()
     });
-    let closed = if is_token_valid {
-        closed_ports(&spec).await
-    } else {
-        Vec::new()
-    };
-    if closed.is_empty() {
-        return Ok(());
+    if !is_token_valid {
+        return Ok(None);
     }
-    let detail = format!(
-        "the cluster cannot reach this machine at {} on {}; open these ports, or advertise another address with --host, \
-         and join again with the same token",
-        spec.address.host,
-        closed.join(", ")
-    );
+    let ssh = header
+        .to_str()
+        .ok()
+        .and_then(|text| text.strip_prefix("ssh=")?.parse().ok());
+    // The machine tests the tunnel in both directions, once the other nodes know it.
+    let (host, ports) = (&spec.address.host, Port::all(&spec, ssh, None));
+    let closed = unreachable(host, &ports, Some(probe(spec.node).as_bytes())).await;
+    let names = Vec::from_iter(closed.iter().map(Port::to_string)).join(", ");
+    let message = format!("the cluster cannot reach this machine at {host} on {names}");
+    if !closed.iter().any(|port| port.is_essential()) {
+        let code = "ports-unreachable".to_owned();
+        return Ok((!closed.is_empty()).then_some(ClusterWarning { code, message }));
+    }
     Err(Failure::new(
         StatusCode::UNPROCESSABLE_ENTITY,
         "address-unreachable",
-        detail,
+        format!(
+            "{message}; open these ports, or advertise another address with --host, and join again with the same token"
+        ),
     ))
-}
-
-async fn closed_ports(spec: &NodeSpec) -> Vec<String> {
-    let address = &spec.address;
-    let udp = [address.main_port, address.lease_port, address.bulk_port].map(|port| ("UDP", port));
-    let probes = udp
-        .into_iter()
-        .chain([("TCP", address.main_port)])
-        .map(|(protocol, port)| async move {
-            let reached = timeout(RESPONSE_TIMEOUT, probe_port(spec, protocol, port)).await;
-            (!matches!(reached, Ok(Ok(())))).then(|| format!("{protocol} {port}"))
-        });
-    join_all(probes).await.into_iter().flatten().collect()
-}
-
-/// Succeeds if any address of the host responds.
-async fn probe_port(spec: &NodeSpec, protocol: &str, port: u16) -> io::Result<()> {
-    let (host, message) = (spec.address.host.trim_matches(['[', ']']), probe(spec.node));
-    let attempt = async |target| match protocol {
-        "TCP" => TcpStream::connect(target).await.map(drop),
-        _ => ping(target, message.as_bytes()).await,
-    };
-    let attempts: Vec<_> = lookup_host((host, port))
-        .await?
-        .map(|target| Box::pin(attempt(target)))
-        .collect();
-    match attempts.is_empty() {
-        true => Err(io::ErrorKind::NotFound.into()),
-        false => select_ok(attempts).await.map(drop),
-    }
-}
-
-async fn ping(target: SocketAddr, message: &[u8]) -> io::Result<()> {
-    // Unconnected, because a host with several addresses may reply from another one.
-    let socket = match target {
-        SocketAddr::V4(_) => UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).await?,
-        SocketAddr::V6(_) => UdpSocket::bind((Ipv6Addr::UNSPECIFIED, 0)).await?,
-    };
-    let mut reply = vec![0; message.len()];
-    while reply != message {
-        socket.send_to(message, target).await?;
-        timeout(RESEND_AFTER, socket.recv_from(&mut reply))
-            .await
-            .ok()
-            .transpose()?;
-    }
-    Ok(())
 }

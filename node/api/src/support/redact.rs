@@ -12,7 +12,7 @@ pub(super) const STATUS: &str = "id era machine_level leader term leader_heard_m
 pub(super) const NODES: &str = "nodes id label zone role status since_ms address voter leader devices devices_free \
     cpu_milli memory_mib isolation simulated version launch_failures clock_offset_ms host unenforced_limits \
     driver_version cuda_version driver_problem network_problem rdma_problem containers architecture sandbox_problem \
-    image_problem drain release commit";
+    image_problem blocked_paths node blockage drain release commit";
 
 pub(super) const GPUS: &str = "gpus id kind model memory_mib node label zone grade since_ms xid leased lease parts milli \
     uuid island numa details product_name pci_bus_id index mig_parent power_limit_mw slowdown_c shutdown_c checks name \

@@ -105,10 +105,27 @@ pub fn table(console: &Console<'_>, nodes: &[NodeView]) -> String {
         "labels",
         "note",
     ];
-    render::table(console.width, &head, nodes.iter().map(row))
+    render::table(console.width, &head, nodes.iter().map(|node| row(node, nodes)))
 }
 
-fn row(node: &NodeView) -> Vec<String> {
+/// Names the nodes that one cannot reach, for each port.
+fn blocked_paths(node: &NodeView, nodes: &[NodeView]) -> impl Iterator<Item = String> {
+    let mut by_port = std::collections::BTreeMap::<_, Vec<_>>::new();
+    for path in node.host.iter().flat_map(|host| &host.blocked_paths) {
+        let other = nodes.iter().find(|other| other.id == path.node);
+        let name = other.map_or_else(|| path.node.to_string(), |other| other.label.to_string());
+        by_port.entry(path.blockage.to_string()).or_default().push(name);
+    }
+    by_port.into_iter().map(|(port, mut names)| {
+        names.sort();
+        match &names[..] {
+            [first, rest @ ..] if rest.len() > 2 => format!("no path to {first} and {} more on {port}", rest.len()),
+            _ => format!("no path to {} on {port}", names.join(" ")),
+        }
+    })
+}
+
+fn row(node: &NodeView, nodes: &[NodeView]) -> Vec<String> {
     let node = node.clone().with_release();
     let role = match (node.leader, node.voter) {
         (true, _) => "leader".to_owned(),
@@ -152,6 +169,7 @@ fn row(node: &NodeView) -> Vec<String> {
             notes.push(format!("limits not enforced: {}", host.unenforced_limits.join(" ")));
         }
     }
+    notes.extend(blocked_paths(&node, nodes));
     if node.launch_failures > 0 {
         notes.push(format!("failed launches: {}", node.launch_failures));
     }

@@ -119,6 +119,9 @@ pub struct JoinResponse {
     /// Cluster warnings after the join. The new node has no token to request them with.
     #[serde(default)]
     pub warnings: Vec<ClusterWarning>,
+    /// The ports that the new node should be able to reach.
+    #[serde(default)]
+    pub peers: Vec<holdfast_proto::port::PeerPorts>,
 }
 
 /// A risk to the cluster.

@@ -12,6 +12,7 @@ use holdfast_proto::id::{LeaseId, NodeId, ReservationId};
 use holdfast_proto::lease::{LeaseKind, Plan};
 use holdfast_proto::limits::{NODE_DEVICES_MAX, STORAGE_BYTES_MAX};
 use holdfast_proto::placement::master_port;
+use holdfast_proto::port::BLOCKED_PATHS_MAX;
 use holdfast_proto::rejection::Rejection;
 use holdfast_proto::service::ServiceAction;
 use holdfast_proto::time::Span;
@@ -220,6 +221,7 @@ fn check_host(host: &HostReport) -> Result<(), Rejection> {
         texts.try_for_each(|text| validate::text("containers", text))?;
     }
     validate::within("died_handling", host.died_handling.len(), 0..=DIED_HANDLING_MAX)?;
+    validate::within("blocked_paths", host.blocked_paths.len(), 0..=BLOCKED_PATHS_MAX)?;
     validate::within("gpus", host.gpus.len(), 0..=NODE_DEVICES_MAX)?;
     validate::within(
         "unenforced_limits",
@@ -328,8 +330,7 @@ pub(super) fn assign_master_port(draft: &mut Draft, lease: LeaseId, rank0_node: 
 pub(super) fn assign_network(draft: &mut Draft, lease: &Lease, members: usize) {
     let state = draft.state();
     let stored = state.lease_fields(lease.id());
-    let is_on_host = stored.rdma == Some(true) && stored.whole_nodes != Some(false);
-    let is_private = members > 1 && !is_on_host && state.sandbox_uid(&lease.requested.tenant).is_some();
+    let is_private = members > 1 && state.uses_tunnels(lease);
     if draft.level() >= version::TENANCY && is_private != stored.private_network.unwrap_or(false) {
         let mut fields = Fields::default();
         fields.private_network = Some(is_private);

@@ -41,8 +41,9 @@ pub(super) fn enter(slirp: Option<&Path>, extras: &Extras) -> io::Result<()> {
     fs::write("/proc/sys/net/ipv4/ip_unprivileged_port_start", "0")?;
     fs::write("/proc/sys/net/ipv4/ping_group_range", format!("0 {}", i32::MAX))?;
     setns(host, CloneFlags::CLONE_NEWNET)?;
-    start_slirp(slirp, extras)?;
+    // First, so that a gang's `eth0` is listed before the device of slirp4netns.
     extras.host_steps.iter().try_for_each(run)?;
+    start_slirp(slirp, extras)?;
     setns(File::open(NETWORK_FILE)?, CloneFlags::CLONE_NEWNET)?;
     extras.steps.iter().try_for_each(run)
 }
@@ -92,6 +93,8 @@ fn load_filter(filter: &Filter) -> io::Result<()> {
 fn start_slirp(slirp: &Path, extras: &Extras) -> io::Result<()> {
     let (mut ready, ready_pipe) = io::pipe()?;
     fcntl(&ready_pipe, FcntlArg::F_SETFD(FdFlag::empty()))?;
+    // The host's steps give a gang an `eth0` of its own.
+    let interface = if extras.host_steps.is_empty() { "eth0" } else { "tap0" };
     let mut command = Command::new(slirp);
     // SAFETY: this process has one thread. A shutdown signals every process, and the workload needs its network in the grace period.
     unsafe { command.pre_exec(|| Ok(SigSet::all().thread_block()?)) };
@@ -100,7 +103,7 @@ fn start_slirp(slirp: &Path, extras: &Extras) -> io::Result<()> {
         .args((!extras.trusted_network).then_some("--disable-host-loopback"))
         .args(["--enable-sandbox", "--enable-seccomp"])
         .arg(format!("--ready-fd={}", ready_pipe.as_raw_fd()))
-        .args(["--netns-type=path", NETWORK_FILE, "tap0"])
+        .args(["--netns-type=path", NETWORK_FILE, interface])
         .env_clear()
         .stdin(Stdio::null())
         .stdout(Stdio::null())

@@ -173,3 +173,52 @@ fn a_lease_that_two_daemons_died_handling_reaches_no_third() {
         assert_eq!(tried.len(), if deaths == 1 { 3 } else { 2 });
     }
 }
+
+#[test]
+fn a_gang_avoids_blocked_paths_and_otherwise_waits_for_their_repair() {
+    let report = |cluster: &mut Cluster, node: u64, others: &[u64], blockage: &str| {
+        let report = Command::ReportLabels {
+            node: NodeId(node),
+            incarnation: Incarnation(node),
+            labels: Vec::new(),
+        };
+        let paths = others
+            .iter()
+            .map(|other| serde_json::json!({"node": NodeId(*other), "blockage": blockage}));
+        let host = serde_json::json!({"host": {"blocked_paths": Vec::from_iter(paths)}});
+        let report = report.with_fields(serde_json::from_value(host).unwrap());
+        cluster.apply(Principal::Node(NodeId(node)), report).unwrap();
+    };
+    let pairs = [(1, 2), (1, 3), (1, 4), (2, 3), (2, 4), (3, 4)];
+    for (devices, graph) in [2, 3]
+        .into_iter()
+        .flat_map(|devices| (0..64).map(move |graph| (devices, graph)))
+    {
+        let blocked = Vec::from_iter((0..6).filter(|bit| graph >> bit & 1 == 1).map(|bit| pairs[bit]));
+        let is_connected = |nodes: &[u64]| !blocked.iter().any(|(a, b)| nodes.contains(a) && nodes.contains(b));
+        let (mut cluster, mut scheduler) = (Cluster::at_version(&[(1, "a100"); 4], RELEASE_0_4), Scheduler::new());
+        for node in 1..=4 {
+            let others = blocked.iter().filter(|(from, _)| *from == node).map(|(_, to)| *to);
+            report(&mut cluster, node, &Vec::from_iter(others), "rendezvous");
+        }
+        let mut create = cluster.lease_spec(devices, None);
+        create.request.single_node = false;
+        let lease = cluster.create(create);
+        cluster.settle(&mut scheduler);
+        let mut subsets = (0..16_u32).filter(|set| set.count_ones() == devices);
+        if subsets.any(|set| is_connected(&Vec::from_iter((1..=4).filter(|node| set >> (node - 1) & 1 == 1)))) {
+            assert_eq!(cluster.status(lease), LeaseStatus::Placed, "{blocked:?}");
+            assert!(is_connected(&cluster.nodes_of(lease)), "{blocked:?}");
+            continue;
+        }
+        let reason = cluster.reason(lease).unwrap();
+        assert!(
+            reason.contains(" cannot reach ") && reason.contains("TCP 21000-25999"),
+            "{reason}"
+        );
+        // A trusted gang needs no tunnel.
+        (1..=3).for_each(|node| report(&mut cluster, node, &[4], "tunnel"));
+        cluster.settle(&mut scheduler);
+        assert_eq!(cluster.status(lease), LeaseStatus::Placed, "{blocked:?}");
+    }
+}
