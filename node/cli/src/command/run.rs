@@ -250,6 +250,13 @@ fn words(
             .collect::<Result<_, String>>()?,
         single => vec![scalar(single)?],
     };
+    let program = match value.get_ref() {
+        Value::String(_) => values.last(),
+        _ => values.first(),
+    };
+    if arg.is_last_set() && program.is_some_and(|program| program.trim().is_empty()) {
+        return Err("the command is empty".to_owned());
+    }
     let words: Vec<_> = values
         .iter()
         .map(|value| {
@@ -329,6 +336,9 @@ mod tests {
                 "\u{feff}gpus = 'H100:8'\rfor = 'soon'",
                 "line 2: `for`: invalid value 'soon'",
             ),
+            ("command = ''", "`command`: the command is empty"),
+            ("command = ' '", "`command`: the command is empty"),
+            ("command = ['', 'a']", "`command`: the command is empty"),
             ("checkpoints = 'yes'", "`checkpoints`: expected true or false"),
             ("image = ['a', 'b']", "`image`: expected a single value"),
         ] {
