@@ -13,10 +13,10 @@ use std::process::ExitCode;
 
 use nix::fcntl::OFlag;
 use nix::poll::PollTimeout;
-use nix::sys::signal::{Signal, kill};
+use nix::sys::signal::Signal;
 use nix::sys::signalfd::SignalFd;
-use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
 use nix::unistd::{Pid, setsid};
+use rustix::process::{WaitOptions, wait};
 
 #[doc(hidden)]
 pub use crate::command::supervise_command;
@@ -29,6 +29,7 @@ pub(crate) mod container;
 pub mod control;
 mod error;
 mod guard;
+mod hold;
 mod identity;
 pub mod lifecycle;
 mod oom;
@@ -46,13 +47,17 @@ pub mod record;
 pub(crate) mod rlimits;
 #[doc(hidden)]
 pub mod setup;
+#[doc(hidden)]
+pub mod shutdown;
 pub mod spec;
+mod stop;
 mod streams;
 mod termination;
 
 use self::control::{ControlServer, RunResponse, Status};
 use self::error::{SuperviseError, os, system};
 use self::guard::{FromGuard, Guard, NEVER, ToGuard};
+use self::hold::Holds;
 use self::identity::{identity, nonce};
 use self::lifecycle::{Action, EndCause, Lifecycle, Phase};
 use self::oom::OomWatch;
@@ -63,6 +68,7 @@ use self::process_tree::ProcessTree;
 use self::progress::{Progress, Recorder};
 use self::record::{ExitRecord, Namespace};
 use self::setup::{NOTICE_FILE, SECRETS_FILE, Setup};
+use self::shutdown::Shutdown;
 use self::spec::Spec;
 use self::streams::Streams;
 use self::termination::Termination;
@@ -157,6 +163,8 @@ struct Supervisor {
     main_status: (Option<i32>, Option<i32>),
     launch_error: Option<String>,
     termination: Option<Termination>,
+    holds: Holds,
+    shutdown: Shutdown,
     sweep_backoff_ms: u8,
     oom: OomWatch,
     progress: Recorder,
@@ -246,6 +254,8 @@ impl Supervisor {
             main_status: (None, None),
             launch_error: None,
             termination: None,
+            holds: Holds::default(),
+            shutdown: Shutdown::open(dir).map_err(system("open the shutdown pipe"))?,
             sweep_backoff_ms: 0,
             oom: OomWatch::default(),
             progress: Recorder::create(dir),
@@ -307,6 +317,7 @@ impl Supervisor {
             let wakes = [
                 self.lifecycle.next_wake(),
                 scan,
+                self.shutdown.due_ms(self.lifecycle.phase()),
                 self.progress.next_ms,
                 self.placeholder_listener.next_ms(),
                 self.pause.next_ms(),
@@ -322,23 +333,19 @@ impl Supervisor {
         fds.extend(self.control.fds());
         fds.extend(self.placeholder_listener.fd());
         fds.extend(self.pause.fd());
+        fds.extend(self.shutdown.fd());
         process::wait_readable(&fds, PollTimeout::NONE);
     }
 
-    fn take_signals(&mut self) {
-        while let Ok(Some(signal)) = self.signals.read_signal() {
-            // These signals mean that the host is shutting down. SIGHUP and SIGINT only wake the loop.
-            if [Signal::SIGTERM as u32, STOP_SIGNAL as u32].contains(&signal.ssi_signo) {
-                let action = self.lifecycle.shutdown(clock::boot_ms());
-                self.perform(action);
-            }
-        }
-    }
-
     fn take_reports(&mut self) {
-        let (reports, _) = guard::drain_reports(&mut self.reports);
+        let (reports, is_closed) = guard::drain_reports(&mut self.reports);
+        if is_closed {
+            // The init of a PID namespace cannot finish exiting before its other processes have.
+            self.holds.release_all();
+        }
         // Handle signals before the reports, so that an exit caused by a shutdown is attributed to it.
         self.take_signals();
+        self.take_shutdown();
         let now = clock::boot_ms();
         for report in reports {
             match report {
@@ -346,6 +353,7 @@ impl Supervisor {
                 FromGuard::Started => {
                     self.started_boot_ms = Some(now);
                     self.lifecycle.launched();
+                    self.hold_idle_command();
                     self.ready();
                 }
                 FromGuard::LaunchFailed { errno } => {
@@ -389,12 +397,8 @@ impl Supervisor {
     }
 
     fn reap(&mut self) {
-        loop {
-            let ended = match waitpid(None, Some(WaitPidFlag::WNOHANG)) {
-                Ok(WaitStatus::Exited(pid, _) | WaitStatus::Signaled(pid, ..)) => pid,
-                _ => return,
-            };
-            if ended == self.guard {
+        while let Ok(Some((pid, status))) = wait(WaitOptions::NOHANG) {
+            if self.holds.observe(pid.as_raw_pid(), status.as_raw()) && pid.as_raw_pid() == self.guard.as_raw() {
                 // Read the guard's final reports before handling its exit.
                 self.take_reports();
                 self.guard_gone = true;
@@ -479,43 +483,9 @@ impl Supervisor {
         }
     }
 
-    /// Begins or continues the delivery of SIGTERM.
-    fn terminate(&mut self) {
-        let now = clock::boot_ms();
-        if let Phase::Stopping { kill_at_boot_ms, .. } = self.lifecycle.phase()
-            && self.termination.as_ref().is_none_or(|stop| now >= stop.next_ms)
-        {
-            let members = self.tree.processes();
-            let begin = || {
-                let first = self
-                    .setup
-                    .container
-                    .as_ref()
-                    .and_then(|container| container.extras().ok()?.stop_signal);
-                let first = first.and_then(rustix::process::Signal::from_named_raw);
-                Termination::new(self.guard.as_raw(), first, &members, now, kill_at_boot_ms)
-            };
-            self.termination.get_or_insert_with(begin).advance(&members, now);
-        }
-    }
-
     fn report_oom(&mut self, now: u64) {
         if let Some(line) = self.oom.check(&self.tree.group, self.spec.limits.memory_bytes, now) {
             self.streams.report(&line);
-        }
-    }
-
-    /// Runs another round of SIGKILL, or ends the run if no process is left.
-    fn sweep(&mut self) {
-        if !self.guard_gone {
-            // This kills the whole PID namespace, if any. Otherwise orphans are reparented to the supervisor.
-            let _ = kill(self.guard, Signal::SIGKILL);
-            self.reap();
-        }
-        if self.guard_gone && self.tree.is_empty() {
-            self.lifecycle.emptied();
-        } else {
-            self.tree.kill();
         }
     }
 
@@ -560,7 +530,10 @@ impl Supervisor {
             }
             std::thread::sleep(std::time::Duration::from_millis(SWEEP_RETRY_MS));
         }
-        let (code, signal) = self.main_status;
+        let (code, signal) = match self.shutdown.has_begun {
+            true => (Some(0), None),
+            false => self.main_status,
+        };
         let record = ExitRecord {
             run: self.spec.run.clone(),
             cause,

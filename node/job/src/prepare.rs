@@ -8,6 +8,7 @@ mod container;
 mod mounts;
 mod own_network;
 mod seed;
+mod shutdown;
 mod template;
 
 use std::io;
@@ -276,6 +277,7 @@ impl RunRequirements {
         self.add_holdfast_binary(context, &mut setup);
         setup.wrapper.splice(..0, templates);
         self.set_home(&mut setup)?;
+        self.add_shutdown(&mut setup)?;
         if self.uses_tenants_cache() {
             setup.defaults.insert("XDG_CACHE_HOME".to_owned(), cache_path.clone());
         }

@@ -13,6 +13,7 @@ use holdfast_proto::command::Command;
 use holdfast_proto::failover::{WAIT_DEFAULT, WORKSPACE_WAIT_DEFAULT};
 use holdfast_proto::fields::Fields;
 use holdfast_proto::id::{LeaseId, RequestId, TenantId};
+use holdfast_proto::job::IDLE_COMMAND;
 use holdfast_proto::lease::{Isolation, Plan};
 use holdfast_proto::rejection::Rejection;
 use holdfast_proto::time::Span;
@@ -52,9 +53,6 @@ pub(crate) const FIXED: [&str; 12] = [
     "lease_inputs",
     "wait_for_quota",
 ];
-/// The default main process. It blocks on stdin in a shell builtin, so it has no child process that `pkill` could
-/// match.
-const IDLE_COMMAND: [&str; 3] = ["sh", "-c", "trap 'exit 0' TERM; read -r _"];
 const MINUTE_MS: u64 = 60_000;
 
 fn check_fields(start: &WorkspaceStart) -> Result<(), Failure> {

@@ -12,6 +12,7 @@ use holdfast_proto::checkpoint::ShardedCheckpoint;
 use holdfast_proto::fields::Entity;
 use holdfast_proto::id::{LeaseId, Name, TenantId};
 use holdfast_proto::image::Image;
+use holdfast_proto::job::IDLE_COMMAND;
 use holdfast_proto::lease::{EndReason, LeaseStatus};
 use holdfast_proto::node::{NodeRole, NodeStatus};
 use holdfast_proto::time::Timestamp;
@@ -258,6 +259,7 @@ fn stopped_because(state: &State, lease: &LeaseView) -> Option<String> {
         EndReason::Released if was_idle => "its GPUs were idle".to_owned(),
         EndReason::Released => "a stop was requested".to_owned(),
         EndReason::Expired => "its lease expired".to_owned(),
+        EndReason::Completed if lease.command == IDLE_COMMAND => "`shutdown` was run inside it".to_owned(),
         EndReason::Completed => "its main process exited".to_owned(),
         EndReason::Failed if let Some(report) = lease.progress.as_ref().filter(|text| !text.is_empty()) => {
             format!("failed: {report}")

@@ -99,6 +99,7 @@ export const workspaces = {
   "its GPUs were idle": "GPU 长时间空闲",
   "a stop was requested": "手动停止",
   "its lease expired": "租约已到期",
+  "`shutdown` was run inside it": "在其中运行了 `shutdown`",
   "its main process exited": "主进程已退出",
   "The upload was interrupted. Check the balance and quota, and try again.": "上传中断。请检查余额和配额后重试。",
   "Choose files or a directory.": "请选择文件或目录。",

@@ -25,7 +25,7 @@ use super::process::ForkSide;
 use super::process_tree::ProcessTree;
 use super::setup::{Container, PROCESS_NETWORK_FILE};
 use super::spec::{DeadlinePolicy, Spec};
-use super::{checkpoint_path, clock, container, process, record};
+use super::{checkpoint_path, clock, container, process, record, shutdown};
 use crate::cgroup::Group;
 
 /// A deadline that never passes.
@@ -37,7 +37,7 @@ const GUARD_SLACK_MS: u64 = 100;
 const ATTACH_WAIT_MS: u64 = 1_000;
 /// A container that takes longer counts as started, so that an image that stalls runc cannot hold GPUs unbilled.
 const START_WAIT_MS: u64 = 20_000;
-/// How often the cgroup is checked after a container's main process has exited.
+/// How often the cgroup is checked after the main process has exited.
 const EMPTY_CHECK_MS: u64 = 50;
 
 /// Message size in either direction: a tag and two numbers. It is below `PIPE_BUF`, so writes are atomic.
@@ -267,10 +267,10 @@ impl Guard<'_> {
             }
             // Until runc reports the workload's pid, its exit is indistinguishable from an orphan's.
             let childless = state.launcher.is_none() && self.reap(&mut state);
-            // slirp4netns is a child too, but not in the cgroup.
-            let lingers = state.exited && state.has_helpers;
+            // slirp4netns is a child but not in the cgroup, and a command from `exec` or SSH is the reverse.
+            let lingers = state.exited && (childless || state.has_helpers);
             // Other processes may outlive the main one: the supervisor decides whether they get a grace period.
-            if (childless && state.exited) || (lingers && self.group.pids().is_empty()) {
+            if lingers && self.group.pids().is_empty() {
                 return 0;
             }
             let now = clock::boot_ms();
@@ -315,6 +315,10 @@ impl Guard<'_> {
             container::process_network::enter(&network, self.dir, &self.output[1])
                 .map_err(|_| nix::errno::Errno::ENETDOWN)?;
             state.has_helpers = true;
+        }
+        if own_mounts && self.container.is_none_or(|container| container.image.is_none()) {
+            // As above, the original error number could blame the tenant's command.
+            shutdown::cover_host_commands(self.dir, self.container.is_some()).map_err(|_| nix::errno::Errno::EIO)?;
         }
         let now = clock::boot_ms();
         if now >= state.freeze_at.min(state.kill_at) {

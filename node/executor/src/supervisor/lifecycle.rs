@@ -254,6 +254,11 @@ impl Lifecycle {
         self.stop(EndCause::Shutdown, self.grace_ms, now)
     }
 
+    /// Stops the workload gracefully at its own request, which counts as an exit.
+    pub(super) fn complete(&mut self, now: u64) -> Option<Action> {
+        self.stop(EndCause::Exited, self.grace_ms, now)
+    }
+
     /// Enforces the deadlines that have passed by `now`.
     pub fn tick(&mut self, now: u64) -> Option<Action> {
         match self.phase {

@@ -3,12 +3,18 @@
 //! A plain broadcast breaks the checkpoint that the signal triggers: torchrun's workers get it twice, a PyTorch trainer
 //! raises an exception when its DataLoader workers die, and a dead `tee` turns the next print into SIGPIPE. So a process
 //! that handles SIGTERM gets half of the grace period to stop its own children; they are signalled sooner if it exits.
+//!
+//! Terminals go in the opposite order, because a hangup kills the work on them. It follows the exit of the session's
+//! leader, or of the process above it that has the pty's master, such as tmux. Those outlast the work.
+
+mod profile;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs;
 
 use rustix::process::Signal;
 
+use self::profile::SignalProfile;
+use super::hold::{Holds, Point};
 use crate::procfs;
 use crate::procfs::ProcessStat;
 
@@ -16,45 +22,25 @@ use crate::procfs::ProcessStat;
 const SCAN_EVERY_MS: u64 = 100;
 /// A shell runs its trap only after the foreground command has ended. A short command gets this long to finish.
 const FOREGROUND_DELAY_MS: u64 = 1_000;
-const SHELLS: [&str; 6] = ["sh", "bash", "dash", "zsh", "ksh93", "busybox"];
 
 /// Pid and start time.
 type ProcessId = (i32, u64);
+type Members = BTreeMap<i32, ProcessStat>;
 
-/// Properties of a process that determine when it and its children are signalled.
-#[derive(Debug, Clone, Copy, Default)]
-struct SignalProfile {
-    /// It catches its signal, or blocks it to wait for it.
-    handles: bool,
-    shell: bool,
-    /// A script started it with `&`, which sets SIGQUIT to be ignored.
-    background: bool,
-    /// It reads a pipe and has no handler, like `tee`: it exits at the end of its input.
-    filter: bool,
+/// Returns the pid of the workload's first process.
+pub(super) fn main_process(guard: i32, members: &Members) -> Option<i32> {
+    let children = members.iter().filter(|(_, stat)| stat.parent == guard);
+    children.min_by_key(|(_, stat)| stat.start_ticks).map(|(pid, _)| *pid)
 }
 
-impl SignalProfile {
-    fn read(pid: i32, stop: Signal) -> Self {
-        let status = fs::read(format!("/proc/{pid}/status")).unwrap_or_default();
-        let status = String::from_utf8_lossy(&status);
-        let has = |field: &str, signal: Signal| {
-            let mask = status.lines().find_map(|line| line.strip_prefix(field));
-            let mask = mask.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok());
-            mask.is_some_and(|mask| mask & (1 << (signal.as_raw() - 1)) != 0)
-        };
-        let handles = !has("SigIgn:", stop) && (has("SigCgt:", stop) || has("SigBlk:", stop));
-        let program = fs::read_link(format!("/proc/{pid}/exe")).unwrap_or_default();
-        let input = fs::read_link(format!("/proc/{pid}/fd/0")).unwrap_or_default();
-        Self {
-            handles,
-            shell: SHELLS.iter().any(|shell| program.ends_with(shell)),
-            background: has("SigIgn:", Signal::QUIT),
-            // The workload's own standard input, which the supervisor shares, need not end.
-            filter: !handles
-                && input.to_string_lossy().starts_with("pipe:")
-                && fs::read_link("/proc/self/fd/0").ok() != Some(input),
-        }
-    }
+/// The processes that keep a terminal open for unfinished work.
+#[derive(Debug, Default)]
+struct Keepers {
+    /// Not signalled yet: interactive shells, and whatever is above such a shell or a session.
+    waiting: BTreeSet<i32>,
+    /// Session leaders. They are signalled as usual, so that a script runs its trap and not its next line, but may not
+    /// finish exiting.
+    leaders: BTreeSet<i32>,
 }
 
 /// One graceful stop in progress.
@@ -65,6 +51,10 @@ pub(super) struct Termination {
     halfway_ms: u64,
     /// The processes that existed when the stop began. Later ones are cleanup commands, signalled only as orphans.
     original: BTreeMap<ProcessId, SignalProfile>,
+    /// Their parents at that time. For an orphan on a terminal, its session's leader.
+    parents: BTreeMap<ProcessId, ProcessId>,
+    /// Session leaders that cannot be held at their exit, and wait for their signal instead.
+    unheld: BTreeSet<i32>,
     /// Stop signals that replace SIGTERM, by pid.
     signals: BTreeMap<i32, Signal>,
     signalled: BTreeSet<ProcessId>,
@@ -74,45 +64,99 @@ pub(super) struct Termination {
 
 impl Termination {
     /// Records the processes below `guard` before any of them is signalled. The workload's first process gets `first`, if given.
-    pub(super) fn new(
-        guard: i32,
-        first: Option<Signal>,
-        members: &BTreeMap<i32, ProcessStat>,
-        now_ms: u64,
-        kill_at_ms: u64,
-    ) -> Self {
-        let children = members.iter().filter(|(_, stat)| stat.parent == guard);
-        let oldest = children.min_by_key(|(_, stat)| stat.start_ticks).map(|(pid, _)| *pid);
-        let signals = BTreeMap::from_iter(oldest.zip(first));
-        let describe = |(pid, stat): (&i32, &ProcessStat)| {
-            let signal = signals.get(pid).copied().unwrap_or(Signal::TERM);
-            ((*pid, stat.start_ticks), SignalProfile::read(*pid, signal))
-        };
-        Self {
+    pub(super) fn new(guard: i32, first: Option<Signal>, members: &Members, now_ms: u64, kill_at_ms: u64) -> Self {
+        let signals = BTreeMap::from_iter(main_process(guard, members).zip(first));
+        let mut stop = Self {
             guard,
             began_ms: now_ms,
             halfway_ms: now_ms.midpoint(kill_at_ms),
-            original: members.iter().map(describe).collect(),
+            original: BTreeMap::new(),
+            parents: BTreeMap::new(),
+            unheld: BTreeSet::new(),
             signals,
             signalled: BTreeSet::new(),
             next_ms: now_ms,
+        };
+        for pid in members.keys() {
+            stop.record(*pid, SignalProfile::read(*pid, stop.signal_of(*pid)), members);
+        }
+        stop
+    }
+
+    fn record(&mut self, pid: i32, profile: SignalProfile, members: &Members) {
+        let id = |pid| Some((pid, members.get(&pid)?.start_ticks));
+        let Some(stat) = members.get(&pid) else { return };
+        let parent = id(stat.parent).or_else(|| id(profile.leader.filter(|_| !profile.leads)?));
+        self.parents
+            .extend(parent.map(|parent| ((pid, stat.start_ticks), parent)));
+        self.original.insert((pid, stat.start_ticks), profile);
+    }
+
+    fn signal_of(&self, pid: i32) -> Signal {
+        self.signals.get(&pid).copied().unwrap_or(Signal::TERM)
+    }
+
+    /// Holds the keepers of busy terminals. Call it once, before the first [`Self::advance`].
+    pub(super) fn hold_terminals(&mut self, members: &Members, holds: &mut Holds) {
+        let keepers = self.keepers(members);
+        for (&(pid, _), profile) in &self.original {
+            if profile.interactive && keepers.waiting.contains(&pid) {
+                // Otherwise it would start its next command as soon as the job has saved.
+                holds.add(pid, Point::Now);
+            } else if keepers.leaders.contains(&pid) && !holds.add(pid, Point::Exit) && !profile.handles {
+                self.unheld.insert(pid);
+            }
         }
     }
 
-    /// Signals the processes that are due.
-    pub(super) fn advance(&mut self, members: &BTreeMap<i32, ProcessStat>, now_ms: u64) {
-        for (pid, start_ticks) in self.take_due(members, now_ms) {
-            procfs::signal(
-                pid,
-                start_ticks,
-                self.signals.get(&pid).copied().unwrap_or(Signal::TERM),
-            );
+    /// Signals the processes that are due, and releases the keepers whose work has ended.
+    pub(super) fn advance(&mut self, mut members: Members, holds: &mut Holds, now_ms: u64) {
+        members.retain(|pid, _| !holds.is_exiting(*pid));
+        let keepers = self.keepers(&members);
+        for id @ (pid, start_ticks) in self.take_due(&members, &keepers, now_ms) {
+            let (signal, known) = (self.signal_of(pid), self.original.get(&id).copied());
+            // An interactive shell ignores SIGTERM. On a hangup it saves its history and exits.
+            let is_interactive = known.unwrap_or_else(|| SignalProfile::read(pid, signal)).interactive;
+            procfs::signal(pid, start_ticks, if is_interactive { Signal::HUP } else { signal });
+            // A job that was suspended with Ctrl-Z must run to handle its signal.
+            if members.get(&pid).is_some_and(|stat| matches!(stat.state, 'T' | 't')) {
+                procfs::signal(pid, start_ticks, Signal::CONT);
+            }
         }
+        holds.retain(|pid| keepers.waiting.contains(&pid) || keepers.leaders.contains(&pid));
         self.next_ms = now_ms + SCAN_EVERY_MS;
     }
 
+    /// Climbs from each process that still needs its terminal.
+    fn keepers(&self, members: &Members) -> Keepers {
+        let (mut keepers, mut visited) = (Keepers::default(), BTreeSet::new());
+        for (pid, stat) in members {
+            let mut at = (*pid, stat.start_ticks);
+            let Some(work) = self.original.get(&at).filter(|work| work.needs_terminal()) else {
+                continue;
+            };
+            let mut is_above = work.leads;
+            while visited.insert((at, is_above, work.handles))
+                && let Some(parent) = self.parents.get(&at)
+                && let Some(profile) = self.original.get(parent)
+            {
+                // A script without a trap has no master and forwards no signal, and must not reach its next line.
+                if profile.interactive || (is_above && (profile.handles || !profile.shell)) {
+                    keepers.waiting.insert(parent.0);
+                }
+                // A program's helper that ignores the signal, such as Python's resource tracker, waits for that program.
+                if profile.leads && !profile.interactive && (work.handles || profile.shell) {
+                    keepers.leaders.insert(parent.0);
+                }
+                (at, is_above) = (*parent, is_above || profile.leads || profile.interactive);
+            }
+        }
+        keepers.waiting.extend(keepers.leaders.intersection(&self.unheld));
+        keepers
+    }
+
     /// Parents come first: a script whose command died before it did would start its next line.
-    fn take_due(&mut self, members: &BTreeMap<i32, ProcessStat>, now_ms: u64) -> Vec<ProcessId> {
+    fn take_due(&mut self, members: &Members, keepers: &Keepers, now_ms: u64) -> Vec<ProcessId> {
         let mut children: BTreeMap<i32, Vec<ProcessId>> = BTreeMap::new();
         for (pid, stat) in members {
             let parent = Some(stat.parent).filter(|parent| members.contains_key(parent));
@@ -122,15 +166,25 @@ impl Termination {
                 .push((*pid, stat.start_ticks));
         }
         let mut due = Vec::new();
-        let mut parents = vec![(self.guard, SignalProfile::default())];
+        // A parent's profile is `None` until its turn has come.
+        let mut parents = vec![(self.guard, Some(SignalProfile::default()))];
         while let Some((pid, parent)) = parents.pop() {
             for id in children.remove(&pid).unwrap_or_default() {
                 let orphan = (pid == self.guard).then(SignalProfile::default);
-                let child = self.original.get(&id).copied().or(orphan);
-                if let Some(child) = child.filter(|child| now_ms >= self.due_ms(parent, *child)) {
-                    parents.push((id.0, child));
-                    due.extend(self.signalled.insert(id).then_some(id));
-                }
+                let Some(child) = self.original.get(&id).copied().or(orphan) else {
+                    continue;
+                };
+                let is_waiting = keepers.waiting.contains(&id.0);
+                let is_its_turn = child.leads
+                    || child.interactive
+                    || parent.is_some_and(|parent| now_ms >= self.due_ms(parent, child));
+                // Neither of these forwards the signal.
+                let as_parent = match is_waiting || child.interactive {
+                    true => Some(SignalProfile::default()),
+                    false => is_its_turn.then_some(child),
+                };
+                parents.push((id.0, as_parent));
+                due.extend((is_its_turn && !is_waiting && self.signalled.insert(id)).then_some(id));
             }
         }
         due
@@ -150,65 +204,4 @@ impl Termination {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    const GUARD: i32 = 1;
-
-    /// Processes as pid, parent, and the names of their `SignalProfile` flags.
-    type Tree<'a> = &'a [(i32, i32, &'a str)];
-
-    fn stop(tree: Tree<'_>) -> Termination {
-        let mut stop = Termination::new(GUARD, None, &BTreeMap::new(), 0, 30_000);
-        for (pid, _, words) in tree {
-            let profile = SignalProfile {
-                handles: words.contains("handles"),
-                shell: words.contains("shell"),
-                background: words.contains("background"),
-                filter: words.contains("filter"),
-            };
-            stop.original.insert((*pid, 0), profile);
-        }
-        stop
-    }
-
-    fn due(stop: &mut Termination, tree: Tree<'_>, now_ms: u64) -> Vec<i32> {
-        let stat = |parent| ProcessStat {
-            state: 'S',
-            parent,
-            start_ticks: 0,
-        };
-        let members = tree.iter().map(|(pid, parent, _)| (*pid, stat(*parent))).collect();
-        stop.take_due(&members, now_ms).iter().map(|id| id.0).collect()
-    }
-
-    #[test]
-    fn every_process_is_signalled_once_by_half_of_the_grace_period() {
-        // `expected` lists the pids signalled at once, after 1 s, and halfway through the 30 s grace period.
-        let check = |tree: Tree<'_>, expected: [&[i32]; 3]| {
-            let mut stop = stop(tree);
-            assert_eq!([0, 1_000, 15_000].map(|now| due(&mut stop, tree, now)), expected);
-        };
-        // A script with `torchrun train.py`, after pids have wrapped.
-        let script = [(9, GUARD, "shell"), (3, 9, "handles"), (4, 3, "handles")];
-        check(&script, [&[9, 3], &[], &[4]]);
-        check(
-            &[(2, GUARD, "shell"), (3, 2, "handles"), (4, 2, "filter")],
-            [&[2, 3], &[], &[4]],
-        );
-        check(
-            &[(2, GUARD, "shell handles"), (3, 2, ""), (4, 2, "background")],
-            [&[2], &[3], &[4]],
-        );
-    }
-
-    #[test]
-    fn orphans_are_signalled_at_once_and_cleanup_commands_are_not() {
-        let tree = [(2, GUARD, "handles"), (3, 2, "handles")];
-        let mut stop = stop(&tree);
-        assert_eq!(due(&mut stop, &tree, 0), [2]);
-        let later = [(3, GUARD, ""), (4, 3, ""), (5, GUARD, "")];
-        assert_eq!(due(&mut stop, &later, 100), [3, 5]);
-        assert!(due(&mut stop, &later, 29_000).is_empty());
-    }
-}
+mod tests;

@@ -25,6 +25,7 @@ use crate::image_setup::{IMAGE_MOUNT, Lower, Overlay};
 use crate::supervisor::process::{self, ForkSide};
 use crate::supervisor::record::WORK_DIR;
 use crate::supervisor::setup::{Extras, IdMap, LAYER_DIR, ROOT_MOUNT, STAGE, UPPER_DIR};
+use crate::supervisor::shutdown;
 
 /// Opens a new user namespace with this mapping.
 fn user_namespace(ids: IdMap) -> io::Result<File> {
@@ -135,7 +136,12 @@ pub(super) fn root(image: Option<&Path>, run_dir: &Path, extras: &Extras, overla
     let top = Path::new(IMAGE_MOUNT).metadata()?;
     chown(&upper, Some(top.uid()), Some(top.gid()))?;
     fs::set_permissions(&upper, Permissions::from_mode(top.mode() | 0o755))?;
-    overlay(IMAGE_MOUNT, &upper, &format!("run/{LAYER_DIR}/work"), ROOT_MOUNT)?;
+    // As a layer, `shutdown` leaves no mount point in a snapshot. As the lowest, it changes nothing that the image has.
+    let lower = match run_dir.join(shutdown::TREE).exists() {
+        true => format!("{IMAGE_MOUNT}:run/{}", shutdown::TREE),
+        false => IMAGE_MOUNT.to_owned(),
+    };
+    overlay(&lower, &upper, &format!("run/{LAYER_DIR}/work"), ROOT_MOUNT)?;
     for each in overlays {
         let open = |lower: &Lower| Dir::open(&lower.root, None)?.descend(&lower.path)?.handle("".as_ref());
         // Another of the tenant's workloads may have just deleted a cache.
