@@ -2,7 +2,7 @@
 
 mod image;
 pub(crate) mod lifecycle;
-mod view;
+pub(crate) mod view;
 
 use axum::extract::{FromRequestParts, Path, Query, State};
 use axum::http::StatusCode;

@@ -250,7 +250,8 @@ fn gpus(state: &State, lease: Option<&LeaseView>, next: Option<&LeaseOrder>) -> 
     })
 }
 
-fn stopped_because(state: &State, lease: &LeaseView) -> Option<String> {
+/// Says why a lease has ended, or is ending.
+pub(crate) fn stopped_because(state: &State, lease: &LeaseView) -> Option<String> {
     let warned = state.lease_fields(lease.id).idle_warned.filter(|at| at.0 > 0);
     let idle = warned.zip(state.health_policy().idle_release_ms);
     let was_idle = idle.is_some_and(|(warned, wait_ms)| Timestamp(lease.since_ms).since(warned).0 >= wait_ms);
