@@ -1,4 +1,4 @@
-// Opening, stopping, forking, restoring and deleting a workspace.
+// Opening, stopping, renaming, forking, restoring and deleting a workspace.
 import type { JSX } from "preact";
 import { api, body, type Schemas } from "../api/client";
 import type { Values } from "../billing/inputs";
@@ -55,6 +55,20 @@ export function Controls(props: Props): JSX.Element {
       {isStarted(workspace) && <Stop {...props} />}
       {(state === "stopped" || state === "unsaved") && <StartButton {...props} />}
     </>
+  );
+}
+
+export function Rename({ workspace }: { workspace: View }): JSX.Element | null {
+  if (!mayManage(workspace.owner)) return null;
+  const submit = async (value: Values): Promise<undefined> => {
+    const name = parseName(value("name").trim());
+    await api.POST("/v1/workspaces/{name}/rename", { params: paramsOf(workspace), body: { name } });
+    location.replace(link(`/workspaces/${name}`, { tenant: workspace.tenant }));
+  };
+  return (
+    <DialogButton label={t("Rename")} title={t("Rename {name}", { name: workspace.name })} submit={submit}>
+      <NameField />
+    </DialogButton>
   );
 }
 

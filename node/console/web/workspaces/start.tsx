@@ -143,6 +143,19 @@ function Software({ tenant }: { tenant?: string }): JSX.Element {
   );
 }
 
+/** The choice of `on_node_loss`, which a start repeats. */
+function NodeLoss({ last }: { last?: View["request"] }): JSX.Element {
+  const [action, setAction] = useState(last && "on_node_loss" in last ? String(last.on_node_loss) : "restart");
+  return (
+    <Field label={t("If its node is lost")}>
+      <select name="on_node_loss" value={action} onChange={(event) => setAction(event.currentTarget.value)}>
+        <option value="restart">{t("Restart it on another node")}</option>
+        <option value="stop">{t("Stop it")}</option>
+      </select>
+    </Field>
+  );
+}
+
 export function NameField({ label = t("Name") }: { label?: string }): JSX.Element {
   return (
     <Field label={label}>
@@ -161,6 +174,7 @@ export function Create({ done }: Pick<Props, "done">): JSX.Element {
       ...readStart(value),
       job: image ? { image: parseImage(image) } : undefined,
       templates: template ? [template] : [],
+      on_node_loss: value("on_node_loss") === "stop" ? ("stop" as const) : undefined,
     };
     await api.POST("/v1/workspaces", { params: { query: { tenant } }, body: order });
     done();
@@ -170,6 +184,7 @@ export function Create({ done }: Pick<Props, "done">): JSX.Element {
     <DialogButton label={t("Create workspace")} title={title} look="primary" submit={submit}>
       <NameField />
       <Software tenant={tenant} />
+      <NodeLoss />
       <Hardware tenant={tenant} />
     </DialogButton>
   );
@@ -178,12 +193,25 @@ export function Create({ done }: Pick<Props, "done">): JSX.Element {
 export function StartButton({ workspace, done }: Props): JSX.Element {
   const { name, tenant } = workspace;
   const submit = async (value: Values): Promise<undefined> => {
-    await api.POST("/v1/workspaces/{name}/start", { params: paramsOf(workspace), body: readStart(value) });
+    const image = value("image").trim();
+    const start = {
+      ...readStart(value),
+      job: image ? { image: parseImage(image) } : undefined,
+      on_node_loss: value("on_node_loss") === "stop" ? ("stop" as const) : null,
+    };
+    await api.POST("/v1/workspaces/{name}/start", { params: paramsOf(workspace), body: start });
     done();
   };
   return (
     <DialogButton label={t("Start")} title={t("Start {name}", { name })} look="primary" submit={submit}>
       <Warnings of={workspace} />
+      <Field
+        label={t("New image")}
+        hint={t("Optional. Only /workspace and /tmp move to it; installed packages stay in a snapshot.")}
+      >
+        <input name="image" {...PLAIN} placeholder={workspace.image ?? undefined} />
+      </Field>
+      <NodeLoss last={workspace.request} />
       <Hardware tenant={tenant} workspace={workspace} />
     </DialogButton>
   );

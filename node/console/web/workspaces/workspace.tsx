@@ -10,7 +10,7 @@ import { type Text, t, word } from "../text";
 import { Badge, Card, Facts, Page } from "../ui/layout";
 import { Owner, Share } from "../ui/share";
 import { Loaded } from "../ui/states";
-import { Controls, Delete, Fork, Restore } from "./actions";
+import { Controls, Delete, Fork, Rename, Restore } from "./actions";
 import { SshCard } from "./ssh";
 import { Figures, isStarted, Notices, type Props, paramsOf, REFRESH, State, type View } from "./status";
 import { Upload } from "./upload";
@@ -22,6 +22,7 @@ const KINDS: Record<string, Text> = {
   stop: "At a stop",
   copy: "From a copy",
   recovered: "Recovered from a lost node",
+  "old-image": "Before a change of image",
 };
 
 function Snapshots({ workspace, done }: Props): JSX.Element {
@@ -65,7 +66,7 @@ function Snapshots({ workspace, done }: Props): JSX.Element {
 }
 
 function Details({ workspace }: { workspace: View }): JSX.Element {
-  const { last_lease, rollback, mirror, links } = workspace;
+  const { last_lease, restart, rollback, mirror, links } = workspace;
   const member = isStarted(workspace) && workspace.lease?.members[0];
   return (
     <Card title={t("Details")}>
@@ -81,6 +82,7 @@ function Details({ workspace }: { workspace: View }): JSX.Element {
           [t("Created"), time(workspace.created_ms)],
           [t("Billed storage"), bytes(workspace.billed_bytes)],
           mirror != null && [t("Mirror"), mirror],
+          restart && [t("Last restart"), `${time(restart.at_ms)} · ${restart.cause}`],
           rollback && [
             t("Rolled back"),
             t("To the files of {time}, after the loss of {node}", {
@@ -106,6 +108,7 @@ export function Workspace({ id }: { id: string }): JSX.Element {
       <Upload workspace={data} done={done} />
       <Share {...data} />
       <Fork workspace={data} />
+      {!isStarted(data) && <Rename workspace={data} />}
       {!isStarted(data) && <Delete of={data} done={() => location.replace(link("/workspaces"))} />}
     </>
   );

@@ -35,7 +35,7 @@ from ._models import (
     Volume,
     Workspace,
 )
-from ._order import Options, StartOptions
+from ._order import Options, StartOptions, WorkspaceOptions
 from ._transport import new_request_id
 from ._volumes import SavedImages, Volumes, Workspaces
 
@@ -75,6 +75,7 @@ __all__ = [
     "WaitTimeoutError",
     "Workspace",
     "WorkspaceError",
+    "WorkspaceOptions",
     "Workspaces",
     "new_request_id",
 ]

@@ -5,7 +5,7 @@ import os
 import re
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from itertools import groupby, islice, pairwise
-from typing import Any, TypedDict
+from typing import Any, Literal, TypedDict
 
 from . import _platform, _units
 from ._lookup import LeaseRef
@@ -18,7 +18,7 @@ MATRIX_VALUES_MAX = 4_096
 
 
 class StartOptions(TypedDict, total=False):
-    """Keyword arguments of a workspace's `create` and `start`. `None` means the default."""
+    """Keyword arguments that jobs and workspaces share. `None` means the default."""
 
     tenant: str | None
     entrypoint: str | None
@@ -46,6 +46,12 @@ class StartOptions(TypedDict, total=False):
     templates: Sequence[str] | None
     ports: Sequence[int] | None
     public_ports: Sequence[int] | None
+
+
+class WorkspaceOptions(StartOptions, total=False):
+    """Keyword arguments of a workspace's `create` and `start`."""
+
+    on_node_loss: Literal["restart", "stop"] | None
 
 
 class Options(StartOptions, total=False):
@@ -179,6 +185,7 @@ OPTION_FIELDS: dict[str, tuple[str, Callable[[Any], object]]] = {
     "retries": ("retries", _identity),
     "stall": ("stall_ms", _units.duration_ms),
     "failover_after": ("failover_after_ms", lambda wait: 0 if wait in (0, "0") else _units.duration_ms(wait)),
+    "on_node_loss": ("on_node_loss", _identity),
     "grace": ("grace_ms", _units.duration_ms),
     "spot": ("plan", lambda spot: "spot" if spot else "on-demand"),
     "max_price": ("spot_ceiling_micros", lambda amount: _units.scaled(amount, 1_000_000, "max_price")),
@@ -212,14 +219,16 @@ def _apply(request: dict[str, Any], options: Mapping[str, object], known: Collec
         raise ValueError("max_price applies only to spot leases; add spot=True")
 
 
-def start(gpus: str | None, duration: Duration | None, command: Command, options: StartOptions) -> dict[str, Any]:
+def start(
+    gpus: str | None, duration: Duration | None, command: Command, image: str | None, options: WorkspaceOptions
+) -> dict[str, Any]:
     """Builds a workspace's start. It has only what was given, because the rest repeats the last start."""
-    request: dict[str, Any] = {"job": {}}
+    request: dict[str, Any] = {"job": {"image": {"name": image}} if image else {}}
     request |= {} if gpus is None else _units.gpus(gpus)
     request |= {} if duration is None else {"duration_ms": _units.duration_ms(duration)}
     request |= {"command": _argv(command)} if command else {}
     # The tenant is a query parameter.
-    _apply(request, {**options, "tenant": None}, StartOptions.__annotations__)
+    _apply(request, {**options, "tenant": None}, WorkspaceOptions.__annotations__)
     return request
 
 
@@ -246,7 +255,7 @@ def build(gpus: str, duration: Duration, command: Command, options: Options) -> 
         raise ValueError("a command is required")
     request["command"] = _argv(command)
     inputs = strings(options.get("inputs") or [])
-    _apply(request, {**options, "inputs": [text for text in inputs if "://" in text] or None}, OPTION_FIELDS)
+    _apply(request, {**options, "inputs": [text for text in inputs if "://" in text] or None}, Options.__annotations__)
     if lease_inputs := [_lease_input(text) for text in inputs if "://" not in text]:
         request["lease_inputs"] = lease_inputs
     if "running_max" in request:

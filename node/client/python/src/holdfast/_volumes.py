@@ -14,7 +14,7 @@ from urllib.parse import quote
 from . import _download, _order
 from ._errors import WaitTimeoutError, WorkspaceError
 from ._models import Json, Snapshot, Volume, Workspace
-from ._order import Command, StartOptions
+from ._order import Command, WorkspaceOptions
 from ._transport import Transport, checked_request_id
 from ._units import Duration
 from ._wait import Timeout, polls, seconds
@@ -137,12 +137,11 @@ class Workspaces(_Directories[Workspace]):
         wait: bool = True,
         timeout: Timeout = None,
         request_id: str | None = None,
-        **options: Unpack[StartOptions],
+        **options: Unpack[WorkspaceOptions],
     ) -> Workspace:
         """Creates a workspace and starts it, without asking for confirmation. With `wait`, returns once it runs."""
-        body, limit = _order.start(gpus, duration, command, options), seconds(timeout)
+        body, limit = _order.start(gpus, duration, command, image, options), seconds(timeout)
         body["name"] = name
-        body["job"] |= {"image": {"name": image}} if image else {}
         self._write("POST", "/v1/workspaces", tenant := options.get("tenant"), request_id, body)
         return self._wait_until_running(name, tenant, limit) if wait else self.get(name, tenant=tenant)
 
@@ -152,13 +151,17 @@ class Workspaces(_Directories[Workspace]):
         gpus: str | None = None,
         duration: Duration | None = None,
         *,
+        image: str | None = None,
         wait: bool = True,
         timeout: Timeout = None,
         request_id: str | None = None,
-        **options: Unpack[StartOptions],
+        **options: Unpack[WorkspaceOptions],
     ) -> Workspace:
-        """Starts a stopped workspace, by default with its last GPUs and options. With `wait`, returns once it runs."""
-        body, limit = _order.start(gpus, duration, (), options), seconds(timeout)
+        """Starts a stopped workspace, by default with its last GPUs and options. With `wait`, returns once it runs.
+
+        With another `image` it keeps `/workspace` and `/tmp`, and its other files stay in a snapshot.
+        """
+        body, limit = _order.start(gpus, duration, (), image, options), seconds(timeout)
         self._write("POST", self._path(name, "/start"), tenant := options.get("tenant"), request_id, body)
         return self._wait_until_running(name, tenant, limit) if wait else self.get(name, tenant=tenant)
 
@@ -194,6 +197,11 @@ class Workspaces(_Directories[Workspace]):
             if current.state not in ("stopping", "saving"):
                 raise WorkspaceError(f"workspace {name} was started again")
         raise WaitTimeoutError(f"workspace {name} is still {current.state} after {limit:g} s")
+
+    def rename(self, name: str, to: str, *, tenant: str | None = None, request_id: str | None = None) -> Workspace:
+        """Renames a stopped workspace."""
+        self._write("POST", self._path(name, "/rename"), tenant, request_id, {"name": to})
+        return self.get(to, tenant=tenant)
 
     def fork(
         self,
