@@ -197,7 +197,7 @@ def test_a_stranger_pays_works_runs_out_of_money_and_continues(site, visit, tmp_
     customer.confirm("Create workspace")
     customer.reaches("notebook", "stopped")
     customer.sees("Little or no balance is left.")
-    customer.sees("the tenant's funds are insufficient")
+    customer.sees("the tenant's funds ran out")
     customer.audit("home-no-funds")
     customer.click("Start", page.get_by_role("article", name="large"))
     customer.click("Start", customer.dialog)

@@ -69,6 +69,21 @@ def test_a_job_reports_its_end_on_request(shop, smtp, language, failed, code):
     assert "no email can be sent" in cluster.run("true", "--tenant", tenant, "--notify").stderr
 
 
+@pytest.mark.parametrize(
+    ("language", "action", "subject", "cause"),
+    [("en", "restart", "Workspace dev was restarted", "node n0 rebooted"), ("zh", "stop", "dev 已停止", "节点 n0 重启")],
+)
+def test_an_owner_learns_that_a_workspace_lost_its_processes(shop, smtp, language, action, subject, cause):
+    cluster, tenant = shop.cluster, f"reboot-{language}"
+    to = add_tenant(cluster, tenant, language)
+    cluster.ok("workspace", "create", "dev", "1xh100", "--yes", "--tenant", tenant, "--on-node-loss", action)
+    cluster.nodes[0].power_off()
+    cluster.nodes[0].start("serve", "--simulate=8xh100", "--config", cluster.root / "shop.toml")
+    message = smtp.wait(to)
+    assert message.subject.endswith(subject) and cause in message.text
+    cluster.ok("workspace", "stop", "dev", "--tenant", tenant)
+
+
 @pytest.mark.parametrize(("language", "subject"), [("en", "Your account is ready"), ("zh", "您的账户已开通")])
 def test_an_approval_arrives_in_the_language_of_the_sign_up(shop, smtp, language, subject):
     shop.storefront(sign_up="approval")

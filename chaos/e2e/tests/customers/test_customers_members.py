@@ -28,6 +28,7 @@ LEASE_REQUEST = {"devices": 1, "duration_ms": 60_000, "command": ["true"]}
 BODIES = {
     "renew": {"more_ms": 60_000},
     "resize": {"devices": 1},
+    "rename": {"name": "renamed"},
     "fork": {"name": "copy"},
     "save-image": {"name": "copy"},
     "restore": {"snapshot": 1},

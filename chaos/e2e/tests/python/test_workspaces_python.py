@@ -163,3 +163,13 @@ def test_holes_are_neither_sent_nor_written(client, monkeypatch):
     copy = client.volumes.download("holes", "map", "got")
     assert 0 < sum(traffic) < 4 << 20 and copy.stat().st_blocks < 2048
     assert copy.read_bytes() == content
+
+
+def test_a_workspace_is_renamed_and_changes_its_image(client, tenant, image):
+    workspaces = client.workspaces
+    assert workspaces.create("old", "1xh100", on_node_loss="stop").raw["request"]["on_node_loss"] == "stop"
+    workspaces.stop("old")
+    assert workspaces.rename("old", "new").state == "stopped"
+    with pytest.warns(UserWarning, match="its image was changed"):
+        assert workspaces.start("new", image=image).image == image
+    assert tenant.ok("exec", "new", "cat", "/marker") == "base"

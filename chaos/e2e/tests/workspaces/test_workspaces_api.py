@@ -206,6 +206,7 @@ def test_stop_and_fork_fail_while_the_newest_files_are_on_a_lost_node(user):
     code, error = user.fails("workspace", "stop", "dev")
     assert code == 70
     assert "node n1 is lost with the newest files; the saved files are from" in error
+    assert "when that node returns" in error and "--no-gpu" not in error
     assert "cannot take a snapshot" in user.fails("workspace", "fork", "dev", "copy")[1]
     node.start()
     dev.reaches("stopped")

@@ -131,6 +131,9 @@ def test_a_workspace_is_created_moved_forked_restored_and_deleted(page, tenant, 
     expect(row).to_contain_text("current")
     assert tenant.run("cat notes", "--from", "dev") == "one\n"
     assert audit_page(page, "workspace") == []
+    for name in ("lab", "dev"):
+        act(page, "Rename", {"Name": name})
+        expect(page.get_by_role("heading", level=1)).to_contain_text(name)
 
     page.get_by_role("link", name="Workspaces").click()
     act(page, "Create volume", {"Name": "data"})
@@ -184,7 +187,7 @@ def test_open_jupyter_signs_a_new_tab_in(page, tenant, cluster):
 
 
 def test_a_lost_node_shows_as_a_rollback_and_a_failed_gpu_as_a_restart(page, tenant, cluster, browser):
-    tenant.ok("workspace", "create", "dev", "1x(a100|h100)", "--yes")
+    tenant.ok("workspace", "create", "dev", "1x(a100|h100)", "--yes", "--failover-after=0")
     shell(tenant, "echo one >notes")
     page.get_by_role("link", name="dev").click()
     expect(page.get_by_role("region", name="Snapshots")).to_contain_text("While running")

@@ -57,7 +57,8 @@ def test_data(seed):
             journal.chmod(0o777)
         edit = "/usr/bin/python3 /shared/editor.py"
         script = f"trap wait TERM; {edit} /shared/dev {seed} tree & {edit} /shared/data {seed} /data & wait"
-        dev.do("create", "1xh100", f"--volume={shared}:/shared", "--volume=data:/data", "--", "sh", "-c", script)
+        flags = [f"--volume={shared}:/shared", "--volume=data:/data", "--failover-after=0"]
+        dev.do("create", "1xh100", *flags, "--", "sh", "-c", script)
         for count, fault in enumerate(rng.sample(["stop", "migrate", "loss" if seed % 2 else "reboot"], 3), 1):
             wait(
                 lambda n=count: all(sum(map(len, read_attempts(path)[n - 1 :])) > 15 for path in resources),

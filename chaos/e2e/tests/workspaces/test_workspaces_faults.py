@@ -76,7 +76,7 @@ def test_a_drained_node_can_be_powered_off(tenant):
 def test_a_stale_writer_cannot_replace_newer_files():
     with lab() as network, network.cluster(*(network.machine() for _ in range(3))) as cluster:
         wait(lambda: all(node["voter"] for node in cluster.view().values()), "three voters")
-        (dev := Workspace(Tenant(cluster, "stranger"))).do("create", "1xh100", "--prefer=zone:c=1000")
+        (dev := Workspace(Tenant(cluster, "stranger"))).do("create", "1xh100", "--prefer=zone:c=1000", "--failover-after=0")
         dev.sh("echo first >note")
         dev.saved()
         dev.sh("echo stale >note")
@@ -89,8 +89,9 @@ def test_a_stale_writer_cannot_replace_newer_files():
         dev.do("stop")
         network.connect(old.machine, True)
         [recovered] = wait(lambda: dev.view()["recovered"], "the stale files")
-        dev.do("start", "--zone=c")
-        assert dev.sh("cat note") == "newer\n"
+        warned = dev.tenant.cli("workspace", "start", "dev", "--yes", "--zone=c").stderr.decode()
+        assert warned.count(f"holdfast workspace delete-snapshot dev {recovered}") == 1
+        assert (dev.sh("cat note"), dev.view()["warnings"]) == ("newer\n", [])
         dev.do("stop")
         dev.do("restore", recovered)
         dev.do("start")

@@ -231,3 +231,23 @@ def test_an_upload_sends_and_writes_no_holes(tenant):
         subprocess.run(["cmp", copy, tenant.project / "map"], check=True)
     assert traffic() - before < 256 << 20
     assert int(tenant.ok("exec", lease, "--", "du", "-k", "map").split()[0]) < 1024
+
+
+def test_a_copy_goes_from_any_lease_workspace_or_volume_to_any_other(tenant):
+    write(tenant.project, {"out/模型/weights": os.urandom(3 << 20), "out/empty": b""})
+    (tenant.project / "out/latest").symlink_to("模型")
+    job, expected = tenant.start("sleep 600", "--name=train"), listing(tenant.project / "out")
+    (dev := Workspace(tenant)).do("create", "1xh100")
+    tenant.ok("cp", "train:out", "dev:")
+    tenant.ok("cp", "dev:out", "data:first")
+    assert "into itself" in tenant.fails("cp", "dev:out", "dev:/workspace/out/again")[1]
+    dev.do("stop")
+    tenant.ok("cp", "data:first/.", "dev:second")
+    tenant.ok("cp", "dev:second", f"{job}:third")
+    tenant.ok("cp", "dev:second", "dev:fourth")
+    for path in ("dev:out", "data:first", "dev:second", "train:third", "dev:fourth"):
+        assert listing(fetch(tenant, path)) == expected, path
+    before = show(tenant)["snapshot"]["id"]
+    assert "missing" in tenant.fails("cp", "train:missing", "data:")[1]
+    assert "missing" in tenant.fails("cp", "data:missing", "train:")[1]
+    assert show(tenant)["snapshot"]["id"] == before

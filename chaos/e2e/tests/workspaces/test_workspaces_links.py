@@ -191,6 +191,25 @@ def test_a_link_never_serves_another_lease_that_took_its_port_on_the_host(cluste
     assert visitor.get().status == 503
 
 
+def test_a_link_says_that_its_template_fails(cluster, tenant):
+    add_template(cluster, "broken", port=8000, setup="until [ -e go ]; do sleep 0.1; done; false", command="true")
+    lease = tenant.start("sleep 3600", "--template=broken", "--zone=a")
+    (visitor := Visitor(cluster.nodes[1], ticket(tenant, lease))).sees("Still starting")
+    tenant.ok("exec", lease, "touch", "go")
+    visitor.sees("The program failed to start")
+    cluster.ok("template", "delete", "broken")
+
+
+def test_a_link_outlives_a_rename(cluster, tenant):
+    tenant.ok("workspace", "create", "dev", "1xh100", "--yes", "--port=8000", "--", "sh", "-c", WEB)
+    (visitor := Visitor(cluster.nodes[0], ticket(tenant, "dev"))).sees("sha256")
+    tenant.ok("workspace", "stop", "dev")
+    tenant.ok("workspace", "rename", "dev", "lab")
+    visitor.sees("This workspace is stopped")
+    tenant.ok("workspace", "start", "lab", "--yes")
+    visitor.sees("sha256")
+
+
 def test_only_the_catalogs_pytorch_gets_jupyter_unasked(cluster, tenant, image):
     cluster.ok("image", "set", "pytorch", image)
     for name, flags in [("plain", [image]), ("bare", ["pytorch", "--template=none"]), ("dev", ["pytorch"])]:

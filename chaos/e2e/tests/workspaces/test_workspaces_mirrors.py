@@ -132,6 +132,20 @@ def test_a_workspace_outlives_its_cluster(endpoint, bucket, tmp_path, request, s
         await_mirror(tenant, "dev", "workspace")
 
 
+def test_a_mirror_follows_a_rename_and_a_change_of_image(endpoint, bucket, image, image_archive):
+    with new_cluster(endpoint) as tenant:
+        tenant.ok("workspace", "create", "dev", "1xh100", "--image", image, "--mirror", bucket.url, "--yes")
+        tenant.ok("exec", "dev", "--", "touch", "note", "/installed")
+        tenant.ok("workspace", "stop", "dev")
+        tenant.ok("workspace", "rename", "dev", "lab")
+        tenant.ok("workspace", "start", "lab", "--image", image_archive, "--yes")
+        tenant.ok("workspace", "stop", "lab")
+        await_mirror(tenant, "lab", "workspace")
+        tenant.ok("workspace", "create", "copy", "1xh100", "--from", bucket.url, "--yes")
+        assert show(tenant, "copy", "workspace")["image"] == "image.tar"
+        assert tenant.ok("exec", "copy", "--", "sh", "-c", "ls note /installed; true") == "note\n"
+
+
 def test_another_cluster_never_destroys_a_mirror(endpoint, bucket):
     with new_cluster(endpoint) as first, new_cluster(endpoint) as second:
         for tenant in (first, second):
