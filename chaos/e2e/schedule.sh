@@ -24,7 +24,7 @@ nightly sweeps sweeps/test_sweeps_*.py
 nightly customers customers/test_*.py
 nightly outages billing/test_outages.py
 nightly clock billing/test_clock.py
-nightly isolation isolation/test_{networks,egress,debian,hosts}.py
+nightly isolation isolation/test_{networks,paths,ray,egress,debian,hosts}.py
 nightly replicas data/test_{replicas,disk_pressure,disks}.py
 nightly restores data/test_restores.py
 nightly writers data/test_writers.py
