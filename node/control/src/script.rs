@@ -66,9 +66,12 @@ pub(crate) fn recorded(script: &str, exit_file: &Path) -> Command {
 
 /// Waits for a [`recorded`] script, and returns its exit code unless it was killed together with its shell.
 pub(crate) async fn recorded_exit(exit_file: &Path) -> Option<u8> {
-    let arguments = format!("sh\0-c\0{RECORDER}\0{}\0", exit_file.display());
+    let arguments = format!("-c\0{RECORDER}\0{}\0", exit_file.display());
     let is_recorder = |process: std::fs::DirEntry| {
-        std::fs::read(process.path().join("cmdline")).is_ok_and(|line| line.starts_with(arguments.as_bytes()))
+        // Skip the shell's name, which may be a path.
+        let line = std::fs::read(process.path().join("cmdline")).unwrap_or_default();
+        let rest = line.splitn(2, |byte| *byte == 0).nth(1);
+        rest.is_some_and(|rest| rest.starts_with(arguments.as_bytes()))
     };
     while std::fs::read_dir("/proc").ok()?.flatten().any(is_recorder) {
         tokio::time::sleep(Duration::from_secs(1)).await;
