@@ -245,6 +245,7 @@ GETTER(NumaNodeId, unsigned, "memory_numa")
 
 // Weak, so that a test can link its own.
 __attribute__((weak)) nvmlReturn_t nvmlDeviceGetGpuFabricInfo(nvmlDevice_t device, nvmlGpuFabricInfo_t *out) {
+    READ(device, "fabric_cluster", &out->clusterUuid[15]);
     READ(device, "fabric_status", &out->status);
     return READ(device, "fabric_state", &out->state);
 }
@@ -252,6 +253,7 @@ __attribute__((weak)) nvmlReturn_t nvmlDeviceGetGpuFabricInfo(nvmlDevice_t devic
 __attribute__((weak)) nvmlReturn_t nvmlDeviceGetGpuFabricInfoV(nvmlDevice_t device, nvmlGpuFabricInfoV_t *out) {
     if (out->version != (sizeof(nvmlGpuFabricInfo_v2_t) | 2 << 24)) return WRONG_VERSION;
     TRY(check(device, "fabric_v2"));
+    READ(device, "fabric_cluster", &out->clusterUuid[15]);
     READ(device, "fabric_status", &out->status);
     return READ(device, "fabric_state", &out->state);
 }

@@ -291,6 +291,10 @@ fields! {
     key_limits: Vec<(TokenId, KeyLimits)> = version::RELEASE_0_4;
     /// Lease: whether its workspace restarts or stops when the platform ends its processes.
     on_node_loss: OnNodeLoss = version::RELEASE_0_4;
+    /// Lease: the IMEX channel that no other lease gets while it lasts.
+    imex_channel: u32 = version::RELEASE_0_4;
+    /// Lease: the ranks of its current placement use that channel.
+    uses_imex: bool = version::RELEASE_0_4;
 }
 
 impl Fields {
@@ -333,7 +337,9 @@ impl Fields {
         let deaths = self.host.iter().flat_map(|host| &host.died_handling);
         let is_interruption = |mail: &&Mail| matches!(mail.topic, MailTopic::Interrupted { .. });
         let paths = self.host.iter().flat_map(|host| &host.blocked_paths);
+        let imex = self.host.iter().flat_map(|host| host.imex_channels);
         versions
+            .chain(imex.map(|_| version::RELEASE_0_4))
             .chain(paths.map(|_| version::RELEASE_0_4))
             .chain(
                 self.mail

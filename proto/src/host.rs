@@ -54,6 +54,10 @@ pub struct HostReport {
     /// [`crate::version::RELEASE_0_4`].
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub died_handling: Vec<crate::id::LeaseId>,
+    /// Set if its GPUs are in a multi-node NVLink domain: the number of IMEX channels, from 0 up, that containers can
+    /// use. From cluster version [`crate::version::RELEASE_0_4`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub imex_channels: Option<u32>,
     /// The nodes with which it cannot exchange a gang's traffic; from cluster version [`crate::version::RELEASE_0_4`].
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub blocked_paths: Vec<crate::port::BlockedPath>,

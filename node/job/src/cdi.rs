@@ -93,6 +93,14 @@ impl Edits {
         Ok(())
     }
 
+    /// Removes the device nodes and mounts that are in a directory, on the host or in the container.
+    pub(crate) fn remove_below(&mut self, directory: &Path) {
+        let is_outside = |paths: [&Path; 2]| !paths.iter().any(|path| path.starts_with(directory));
+        self.device_nodes.retain(|node| is_outside([&node.path, node.source()]));
+        self.mounts
+            .retain(|mount| is_outside([&mount.host_path, &mount.container_path]));
+    }
+
     pub(crate) fn add(&mut self, more: &Self) {
         fn extend_unique<T: PartialEq + Clone>(all: &mut Vec<T>, more: &[T]) {
             for item in more {

@@ -34,6 +34,14 @@ pub(crate) fn write(state: &State, request: &PrepareRequest) -> io::Result<()> {
         defaults.insert("NCCL_NET", "IB".to_owned());
     }
     let is_host_process = !state.is_contained(state.needs_of(lease));
+    let is_multi_node = state
+        .host_of(spec.allocation.node)
+        .is_some_and(|host| host.imex_channels.is_some());
+    let has_channel = !is_host_process && state.imex_channel(lease.id()).is_some();
+    if is_multi_node && !has_channel && !nccl::is_set(request, nccl::MNNVL)? {
+        // NCCL would fail without a channel, and outside a container it would use the one that all tenants share.
+        defaults.insert(nccl::MNNVL, "0".to_owned());
+    }
     if is_host_process {
         defaults.extend(driver_directory().map(|path| ("LD_LIBRARY_PATH", path)));
     }

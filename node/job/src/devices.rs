@@ -3,6 +3,7 @@
 //! The operator's specs are preferred while they match the host, since they may be customized. The probe and each
 //! launch run the same checks.
 
+pub(crate) mod imex;
 mod rdma;
 
 use std::collections::BTreeMap;
@@ -188,7 +189,13 @@ impl Devices {
     }
 
     /// Returns the container edits for a launch. An error counts against the node.
-    pub(crate) fn of_run(&self, context: &JobContext, devices: &[DeviceId], has_rdma: bool) -> io::Result<Edits> {
+    pub(crate) fn of_run(
+        &self,
+        context: &JobContext,
+        devices: &[DeviceId],
+        has_rdma: bool,
+        imex_channel: Option<u32>,
+    ) -> io::Result<Edits> {
         if devices.is_empty() {
             return Ok(Edits::default());
         }
@@ -199,6 +206,7 @@ impl Devices {
         if has_rdma {
             edits.add(&rdma::edits(&host, &specs).map_err(misconfigured)?);
         }
+        imex::grant(&mut edits, imex_channel).map_err(misconfigured)?;
         Ok(edits)
     }
 }

@@ -15,7 +15,7 @@ use crate::admission::Work;
 use crate::cdi::Edits;
 use crate::confine::{self, Role};
 use crate::context::{JobContext, printable};
-use crate::devices::Devices;
+use crate::devices::{Devices, imex};
 use crate::paths::Paths;
 use crate::trial::{self, Trial};
 use crate::{diagnosis, network, oci, tool};
@@ -99,10 +99,12 @@ fn update(
         );
     }
     diagnosis::record(context, &report, &found, network_problem.clone());
+    let channels = report.imex_channels.map_or(0, |_| imex::count());
     host.send_if_modified(|host| {
         let before = host.clone();
         (host.containers, host.network_problem) = (Some(found), network_problem);
         host.rdma_problem = adapters.err().map(describe);
+        host.imex_channels = host.imex_channels.map(|_| channels);
         *host != before
     });
     if is_root {

@@ -24,6 +24,7 @@ mod fields;
 mod fleet;
 mod gang;
 mod gate;
+mod imex;
 mod job;
 mod lease;
 mod link;

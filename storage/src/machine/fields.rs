@@ -105,6 +105,14 @@ impl State {
         host.gpus.iter().find(|gpu| gpu.id == device)
     }
 
+    /// Returns the IMEX channel of a lease's current placement.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn imex_channel(&self, lease: LeaseId) -> Option<u32> {
+        let fields = self.lease_fields(lease);
+        fields.imex_channel.filter(|_| fields.uses_imex == Some(true))
+    }
+
     /// Returns a lease's rendezvous port while its rank 0 is on `leader`.
     #[must_use]
     pub fn master_port(&self, lease: LeaseId, leader: NodeId) -> u16 {

@@ -90,6 +90,7 @@ fn services(state: &State, violations: &mut Violations) {
 pub fn check(state: &State) -> Vec<Violation> {
     let mut violations = Violations(Vec::new());
     devices(state, &mut violations);
+    imex_channels(state, &mut violations);
     quotas(state, &mut violations);
     usage(state, &mut violations);
     for lease in state.leases.values() {
@@ -110,6 +111,18 @@ pub fn check(state: &State) -> Vec<Violation> {
     gate::check(state, &mut violations);
     volume::check(state, &mut violations);
     violations.0
+}
+
+/// 1: no IMEX channel belongs to two live leases.
+fn imex_channels(state: &State, violations: &mut Violations) {
+    let mut owners = BTreeMap::new();
+    for id in state.live_leases().map(|lease| lease.id()) {
+        let other = state
+            .lease_fields(id)
+            .imex_channel
+            .and_then(|channel| owners.insert(channel, id));
+        violations.require(other.is_none(), 1, || format!("{id} has the IMEX channel of {other:?}"));
+    }
 }
 
 /// 1: no device is in two live allocations, and each device's holder matches the leases.

@@ -92,8 +92,10 @@ async fn report_containers(node: NodeId, incarnation: Incarnation, live: LiveRep
         .map(|peer| peer.spec.node)
         .find(|peer| *peer != node);
     let peer = peer.filter(|_| has_problems && state.cluster.level >= version::RELEASE_0_4);
-    drop(state);
     let mut host = HostReport::default();
+    // So few channels that gangs run out of them, and move to nodes that lack theirs.
+    host.imex_channels = (state.cluster.level >= version::RELEASE_0_4).then_some(2 + (state.applied.index % 3) as u32);
+    drop(state);
     host.rdma_problem = has_problems.then(|| "drawn".to_owned());
     host.containers.get_or_insert_default().image_problem = host.rdma_problem.clone();
     if let Some(peer) = peer {

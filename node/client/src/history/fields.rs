@@ -132,6 +132,8 @@ fn describe_node_or_lease(fields: &Fields, node: Option<String>) -> String {
         }
         _ if let Some(count) = fields.disk_evictions => format!("disk eviction {count} of the lease"),
         _ if let Some(report) = &fields.rank_report => run_time(report),
+        _ if let Some(channel) = fields.imex_channel => format!("its nodes share IMEX channel {channel}"),
+        _ if fields.uses_imex.is_some() => "its new nodes share no IMEX channel".to_owned(),
         _ if fields.private_network == Some(true) => "its nodes share a private network".to_owned(),
         _ if let Some(warned) = fields.idle_warned => {
             format!("the lease is {}", if warned.0 == 0 { "busy again" } else { "idle" })

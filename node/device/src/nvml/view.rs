@@ -74,6 +74,13 @@ impl View {
             .problem
             .as_ref()
             .map(|text| text[..text.floor_char_boundary(TEXT_BYTES_MAX)].to_owned());
+        // A GPU that is not registered, as on a drained node, says nothing about its domain.
+        let has = |fabric| self.devices.values().any(|found| found.fabric == fabric);
+        if has(Fabric::MultiNode) {
+            report.imex_channels.get_or_insert(0);
+        } else if has(Fabric::Ready) || (self.complete && self.problem.is_none()) {
+            report.imex_channels = None;
+        }
         // The PCI address of a failed GPU is what an operator needs to find it.
         report.gpus.retain(|gpu| {
             self.problem.is_some()

@@ -1,4 +1,4 @@
-//! Finds out whether a run brings its own transport for NCCL, which `NCCL_NET=IB` would disable.
+//! Finds out how a run configures NCCL, and whether it brings its own transport, which `NCCL_NET=IB` would disable.
 
 use std::fs::File;
 use std::io::{self, Read};
@@ -13,6 +13,8 @@ use crate::oci::WORKSPACE;
 use crate::secret::Values;
 use crate::tree::{Dir, normal};
 
+/// At 0, NCCL does not use NVLink between nodes.
+pub(super) const MNNVL: &str = "NCCL_MNNVL_ENABLE";
 /// The plugin that NCCL loads unless `NCCL_NET_PLUGIN` is set.
 const PLUGIN: &str = "libnccl-net.so";
 /// Several times the linker cache of a large image.
@@ -29,6 +31,23 @@ pub(super) fn relies_on_verbs(state: &State, request: &PrepareRequest) -> io::Re
     if !ports.any(|port| matches!(port.link_layer.as_str(), "InfiniBand" | "Ethernet")) {
         return Ok(false);
     }
+    let (variables, files) = settings(request)?;
+    let has_plugin = match variables.get("NCCL_NET_PLUGIN") {
+        Some(name) => !name.is_empty() && !name.eq_ignore_ascii_case("none"),
+        None => files.has_plugin(variables.get("LD_LIBRARY_PATH").map_or("", String::as_str)),
+    };
+    // The daemon is root, so it does not read a file whose name the tenant chooses.
+    let is_configured = variables.contains_key("NCCL_NET") || variables.contains_key("NCCL_CONF_FILE");
+    Ok(!has_plugin && !is_configured && variables.get("NCCL_IB_DISABLE").is_none_or(|value| value == "0"))
+}
+
+/// Whether a prepared run has this setting. A default in the environment would override NCCL's configuration files.
+pub(super) fn is_set(request: &PrepareRequest, name: &str) -> io::Result<bool> {
+    Ok(settings(request)?.0.contains_key(name))
+}
+
+/// Returns the variables that NCCL will read from a run's environment and configuration files, and the run's files.
+fn settings(request: &PrepareRequest) -> io::Result<(Values, RunFiles)> {
     let setup: Setup = record::read(&request.folder, SETUP_FILE)?.unwrap_or_default();
     let mut variables = setup.defaults;
     variables.extend(record::read::<Values>(&request.folder, SECRETS_FILE)?.unwrap_or_default());
@@ -44,13 +63,7 @@ pub(super) fn relies_on_verbs(state: &State, request: &PrepareRequest) -> io::Re
             variables.entry(name.to_owned()).or_insert_with(|| value.to_owned());
         }
     }
-    let has_plugin = match variables.get("NCCL_NET_PLUGIN") {
-        Some(name) => !name.is_empty() && !name.eq_ignore_ascii_case("none"),
-        None => files.has_plugin(variables.get("LD_LIBRARY_PATH").map_or("", String::as_str)),
-    };
-    // The daemon is root, so it does not read a file whose name the tenant chooses.
-    let is_configured = variables.contains_key("NCCL_NET") || variables.contains_key("NCCL_CONF_FILE");
-    Ok(!has_plugin && !is_configured && variables.get("NCCL_IB_DISABLE").is_none_or(|value| value == "0"))
+    Ok((variables, files))
 }
 
 /// A file that cannot be read counts as empty, as it does for NCCL and the linker.

@@ -132,7 +132,8 @@ impl RunRequirements {
         setup: &mut Setup,
     ) -> io::Result<()> {
         let (leased, has_rdma) = (&self.request.work.allocation.devices, self.fields.rdma == Some(true));
-        plan.devices = self.devices.of_run(context, leased, has_rdma)?;
+        let imex_channel = (context.state)().imex_channel(self.request.run.lease);
+        plan.devices = self.devices.of_run(context, leased, has_rdma, imex_channel)?;
         record::write_atomic(&self.request.folder, EDITS_FILE, &plan.devices)?;
         let volumes = self.volumes(context)?;
         plan.file_bytes_max = volumes

@@ -96,6 +96,7 @@ fn commit(draft: &mut Draft, id: LeaseId, epoch: Epoch, allocations: &[Allocatio
     }
     super::volume::interruption::failed_over(draft, &lease);
     assign_network(draft, &lease, allocations.len());
+    super::imex::assign(draft, &lease, allocations);
     forget_image_nodes(draft, id);
     super::failover::clear_standby(draft, id);
     // Funds for the grace period are now held back, and the next placement must see the reduced balance.
