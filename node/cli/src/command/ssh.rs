@@ -1,6 +1,7 @@
 //! `holdfast ssh`, `ssh-config` and `ssh-key`.
 
 mod config;
+mod install;
 mod key;
 
 use clap::Subcommand;
@@ -20,7 +21,7 @@ pub enum SshCommand {
     Shell(ExecArgs),
     /// Print an OpenSSH configuration for ssh, scp, rsync and VS Code.
     ///
-    /// Append it to ~/.ssh/config, or pass it to `ssh -F`. If no key in ~/.ssh is stored yet, creates and stores one.
+    /// Use --install to put it into ~/.ssh/config, or pass it to `ssh -F`. If no key in ~/.ssh is stored yet, creates and stores one.
     #[command(name = "ssh-config")]
     Config(config::ConfigArgs),
     /// Manage the public keys that may log in to a tenant's leases.

@@ -1,7 +1,7 @@
 //! `holdfast ssh-config`, and the proxy through which its entries reach any live node.
 
 use std::fs;
-use std::io::{self, Write};
+use std::io;
 use std::path::{MAIN_SEPARATOR, Path, PathBuf};
 
 use clap::Args;
@@ -16,6 +16,7 @@ use holdfast_proto::id::{Name, TenantId};
 use serde::Deserialize;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
+use super::install::{self, UserConfig};
 use super::key::{self, Owner};
 use crate::command::error::CliError;
 use crate::command::lease_ref::{self, LeaseRef};
@@ -36,11 +37,14 @@ pub struct ConfigArgs {
     /// Use this private key, whose public key is already stored.
     #[arg(long, short, value_name = "FILE")]
     identity: Option<PathBuf>,
+    /// Write the entries to the top of ~/.ssh/config instead of printing them; run it again to update them.
+    #[arg(long)]
+    install: bool,
     #[command(flatten)]
     of: Owner,
     /// Connect stdin and stdout to the first of these SSH addresses that responds; the generated configuration uses
     /// this as its proxy command.
-    #[arg(long, value_name = "HOST:PORT", value_delimiter = ',', conflicts_with_all = ["name", "identity", "tenant"])]
+    #[arg(long, value_name = "HOST:PORT", value_delimiter = ',', conflicts_with_all = ["name", "identity", "tenant", "install"])]
     pub(super) proxy: Vec<String>,
     /// With --proxy, stands for HOLDFAST_CONFIG.
     #[arg(long, value_name = "DIRECTORY", requires = "proxy", hide = true)]
@@ -93,16 +97,7 @@ async fn names(
 /// Replaces a file with one that only the user can read.
 fn write(directory: &Path, name: &str, text: &str) -> Result<PathBuf, CliError> {
     let path = directory.join(name);
-    let replace = || {
-        let mut builder = fs::DirBuilder::new();
-        #[cfg(unix)]
-        std::os::unix::fs::DirBuilderExt::mode(&mut builder, 0o700);
-        builder.recursive(true).create(directory)?;
-        let mut file = tempfile::NamedTempFile::new_in(directory)?;
-        file.write_all(text.as_bytes())?;
-        io::Result::Ok(file.persist(&path)?)
-    };
-    replace().map_err(CliError::at(&path))?;
+    install::replace_private(&path, text.as_bytes()).map_err(CliError::at(&path))?;
     Ok(path)
 }
 
@@ -212,6 +207,7 @@ pub(super) async fn print(args: ConfigArgs, client: &Client, console: &mut Conso
     };
     let stored = args.of.list(client).await?;
     let (tenant, cluster) = (&stored.tenant, console.credentials()?.cluster);
+    let is_named = args.name.is_some();
     let names = names(args.name, tenant, client).await?;
     let directory = console
         .credentials_path()?
@@ -229,12 +225,12 @@ pub(super) async fn print(args: ConfigArgs, client: &Client, console: &mut Conso
     })?;
     let proxy = proxy_command(&view.addresses, console)?;
     let rank = |separator| args.rank.map(|rank| format!("{separator}{rank}")).unwrap_or_default();
-    let entries = names.iter().map(|(name, suffix)| {
+    let entry = |(name, suffix): &(String, &str), host_name: &str| {
         // The suffix can make a name too long.
         let user = format!("{name}{suffix}").parse::<Name>();
         let user = user.as_ref().map_or(name.as_str(), Name::as_str);
         [
-            format!("Host {name}{suffix}{}", rank('-')),
+            format!("Host {host_name}"),
             format!("HostName {host}"),
             format!("Port {port}"),
             format!("User {user}+{tenant}{}", rank('+')),
@@ -247,10 +243,70 @@ pub(super) async fn print(args: ConfigArgs, client: &Client, console: &mut Conso
             "ServerAliveInterval 15".to_owned(),
         ]
         .join("\n  ")
-    });
-    let config = entries.collect::<Vec<_>>().join("\n\n");
+    };
+    let hosts = Vec::from_iter(
+        names
+            .iter()
+            .map(|(name, suffix)| format!("{name}{suffix}{}", rank('-'))),
+    );
+    match args.install {
+        true => install(hosts, is_named, |at, host| entry(&names[at], host), console),
+        false => show(&hosts, |at, host| entry(&names[at], host), console),
+    }
+}
+
+fn user_file(console: &Console<'_>) -> Option<PathBuf> {
+    key::user_directory(console).map(|directory| directory.join("config"))
+}
+
+fn show(hosts: &[String], entry: impl Fn(usize, &str) -> String, console: &mut Console<'_>) -> Result<(), CliError> {
+    let entries = Vec::from_iter(hosts.iter().enumerate().map(|(at, host)| entry(at, host)));
+    if let (Some(file), Some(host), Some(entry)) = (user_file(console), hosts.first(), entries.first())
+        && let Some(setting) = install::overridden(&file, host, entry)
+    {
+        console.note(&format!(
+            "warning: {} already sets `{setting}` for {host}, so an appended entry would not work; use --install",
+            file.display()
+        ));
+    }
+    let config = entries.join("\n\n");
     // Start with a newline: the output may be appended to a file that does not end in one.
     console.show(&serde_json::json!({ "config": config }), |_, _| format!("\n{config}"))
+}
+
+/// Writes an entry for each host. Only a name that the user gave takes over one of their own hosts.
+fn install(
+    mut hosts: Vec<String>,
+    is_named: bool,
+    entry: impl Fn(usize, &str) -> String,
+    console: &mut Console<'_>,
+) -> Result<(), CliError> {
+    let file = &user_file(console).ok_or_else(|| CliError::Usage("cannot find ~/.ssh: HOME is not set".to_owned()))?;
+    let mut config = UserConfig::read(file).map_err(CliError::at(file))?;
+    for (at, host) in hosts.iter_mut().enumerate() {
+        match config.names_another_host(host) {
+            true if is_named => console.note(&format!("warning: the new entry hides your own `Host {host}`")),
+            true => host.push_str(OTHERS_SUFFIX),
+            false => {}
+        }
+        config.set(&entry(at, host));
+    }
+    config.write(file).map_err(|error| {
+        let advice = "without --install, the entries are printed; put them at its top";
+        CliError::Io(io::Error::other(format!(
+            "cannot write {}: {error}; {advice}",
+            file.display()
+        )))
+    })?;
+    let installed = serde_json::json!({ "file": file.to_string_lossy(), "hosts": hosts });
+    console.show(&installed, |_, _| {
+        let commands = Vec::from_iter(hosts.iter().map(|host| format!("  ssh {host}")));
+        format!(
+            "Updated {}; connect with\n{}",
+            render::plain(&file.to_string_lossy()),
+            commands.join("\n")
+        )
+    })
 }
 
 async fn connect(addresses: &[String]) -> Result<tokio::net::TcpStream, CliError> {

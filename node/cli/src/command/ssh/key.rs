@@ -1,10 +1,10 @@
 //! `holdfast ssh-key`.
 
-use std::io::Read;
+use std::fs::File;
+use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
-use holdfast_base::document;
 use holdfast_client::ssh::key::{Key, KeyError, is_private};
 use holdfast_client::wire::cluster::Applied;
 use holdfast_client::wire::ssh::{SshKeyList, SshKeyOrder, SshKeyView};
@@ -14,11 +14,10 @@ use holdfast_proto::ssh::KEYS_MAX;
 use reqwest::Method;
 
 use crate::command::error::CliError;
-use crate::command::job::text;
 use crate::command::render;
 use crate::command::terminal::Console;
 
-/// Size limit for stdin, the same as for a file.
+/// Size limit for a file of keys.
 const INPUT_BYTES_MAX: u64 = 1 << 20;
 
 /// Subcommands of `holdfast ssh-key`.
@@ -85,8 +84,19 @@ pub(super) fn user_directory(console: &Console<'_>) -> Option<PathBuf> {
     (console.env)("HOME").map(|home| Path::new(&home).join(".ssh"))
 }
 
+/// Reads keys whose comments may be in any encoding, as `ssh-keygen` takes them from the user's locale.
+fn decode(from: impl Read) -> io::Result<Result<String, String>> {
+    let mut bytes = Vec::new();
+    Ok(match from.take(INPUT_BYTES_MAX + 1).read_to_end(&mut bytes)? as u64 {
+        ..=INPUT_BYTES_MAX => Ok(holdfast_base::text::decode(&bytes)
+            .trim_start_matches('\u{feff}')
+            .to_owned()),
+        _ => Err("larger than 1 MiB".to_owned()),
+    })
+}
+
 pub(super) fn in_file(path: &Path) -> Option<Key> {
-    text::read(path).ok()?.parse().ok()
+    File::open(path).and_then(decode).ok()?.ok()?.parse().ok()
 }
 
 /// Parses a whole file before anything is sent.
@@ -123,22 +133,14 @@ fn read(file: Option<PathBuf>, console: &mut Console<'_>) -> Result<Vec<Key>, Cl
         CliError::Usage("no public key in ~/.ssh; name a file, or create one with `ssh-keygen`".to_owned())
     })?;
     let (source, text) = match &*file.to_string_lossy() {
-        "-" => {
-            let mut bytes = Vec::new();
-            (&mut console.input)
-                .take(INPUT_BYTES_MAX + 1)
-                .read_to_end(&mut bytes)
-                .map_err(CliError::Io)?;
-            let text = match bytes.len() as u64 {
-                ..=INPUT_BYTES_MAX => document::decode(&bytes).map_err(|error| error.to_string()),
-                _ => Err("larger than 1 MiB".to_owned()),
-            };
-            ("stdin".to_owned(), text)
-        }
+        "-" => ("stdin".to_owned(), decode(&mut console.input).map_err(CliError::Io)?),
         key if (key.contains(" AAAA") || is_private(key)) && !file.exists() => {
             ("invalid key".to_owned(), Ok(key.to_owned()))
         }
-        path => (path.to_owned(), Ok(text::read(&file)?)),
+        path => (
+            path.to_owned(),
+            File::open(&file).and_then(decode).map_err(CliError::at(&file))?,
+        ),
     };
     text.and_then(|text| parse(&text))
         .map_err(|error| CliError::Usage(format!("{source}: {error}")))
