@@ -3,6 +3,7 @@
 use holdfast_proto::checkpoint::{Chunk, Shard};
 use holdfast_proto::command::Command;
 use holdfast_proto::id::Digest;
+use holdfast_proto::image::Image;
 use holdfast_proto::time::Timestamp;
 use holdfast_proto::volume::{NewSnapshot, SaveReport, VolumeAction, VolumeKind, VolumeName, VolumeSource};
 
@@ -55,6 +56,19 @@ pub(super) fn command(world: &mut World, words: &Words) -> Result<Command, Strin
                 name: name.parse().unwrap(),
                 snapshot: None,
             }),
+        },
+        "rename" => VolumeAction::Rename(words.get("to")?.parse().unwrap()),
+        "set-image" => VolumeAction::SetImage {
+            image: Image {
+                name: words.get("image")?.to_owned(),
+                pinned: words
+                    .opt("image")
+                    .filter(|_| snapshot.is_none())
+                    .map(|name| format!("{name}@sha256:00")),
+                archive: snapshot.map(|archive| archive.shard),
+                ..Image::default()
+            },
+            request: String::new(),
         },
         "delete" => VolumeAction::Delete,
         "delete-snapshots" => VolumeAction::DeleteSnapshots(chosen),

@@ -583,6 +583,7 @@ impl World {
                     "expired" => EndReason::Expired,
                     "capped" => EndReason::Capped,
                     "not-started" => EndReason::NotStarted,
+                    "released" => EndReason::Released,
                     _ => EndReason::Completed,
                 },
                 renewal: match words.opt("renewal").unwrap_or("present") {
