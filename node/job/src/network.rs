@@ -11,8 +11,10 @@ use holdfast_base::tool::Tool;
 use holdfast_executor::supervisor::setup::{
     Extras, Filter, HOST_LOOPBACK, IdMap, METADATA_NETWORKS, NETWORK_FILE, Step,
 };
+use holdfast_proto::id::NodeId;
 use holdfast_proto::node::NodeAddress;
 use holdfast_proto::port::TUNNEL_PORT;
+use holdfast_storage::machine::State;
 
 use crate::context::JobContext;
 use crate::failed;
@@ -60,6 +62,36 @@ pub(crate) fn resolve(address: &NodeAddress) -> io::Result<Vec<SocketAddr>> {
     Ok(found
         .map_err(|error| misconfigured(format!("cannot resolve {}: {error}", address.host)))?
         .collect())
+}
+
+/// Returns the local addresses at which a gang's other nodes may reach this one, best first: the advertised ones, and
+/// then, for NAT or for a name that is loopback here, those that lead to a peer.
+pub(crate) fn own_addresses<'a>(
+    state: &'a State,
+    own: NodeId,
+    members: &'a [NodeId],
+) -> impl Iterator<Item = IpAddr> + 'a {
+    let addresses = move |node: &NodeId| {
+        let found = state.nodes.get(node).and_then(|node| resolve(&node.spec.address).ok());
+        found.unwrap_or_default()
+    };
+    let advertised = addresses(&own).into_iter().map(|address| address.ip());
+    let peers = members.iter().filter(move |member| **member != own).flat_map(addresses);
+    advertised
+        .filter(|ip| !ip.is_loopback() && UdpSocket::bind((*ip, 0)).is_ok())
+        .chain(peers.filter_map(source_for))
+}
+
+/// Looks up the source address in the routing table. Connecting a UDP socket sends nothing.
+fn source_for(peer: SocketAddr) -> Option<IpAddr> {
+    let any = if peer.is_ipv4() {
+        IpAddr::from(Ipv4Addr::UNSPECIFIED)
+    } else {
+        Ipv6Addr::UNSPECIFIED.into()
+    };
+    let socket = UdpSocket::bind((any, 0)).ok()?;
+    socket.connect(peer).ok()?;
+    Some(socket.local_addr().ok()?.ip())
 }
 
 /// Chooses one address of each node, all of one family.

@@ -251,6 +251,11 @@ impl RunRequirements {
         let volumes = self.mount(preparation, owner)?;
         if let Some(container) = &mut container {
             (container.idmapped, container.binds) = (uid_shift.is_none(), volumes);
+            let members = &self.request.work.members;
+            if members.len() > 1 && !container.network.is_private() {
+                container.gang_address =
+                    crate::network::own_addresses(&(context.state)(), context.node, members).next();
+            }
         }
         if self.root_mount().is_none_or(|root| !root.writable) {
             self.populate_workspace(preparation, &secrets, owner)?;

@@ -1,6 +1,7 @@
 """A rank's own address, and firewalls or switches that keep a gang's nodes apart."""
 
 import json
+import socket
 from contextlib import contextmanager
 
 import pytest
@@ -41,8 +42,12 @@ PAIR = ["--nodes", 2, "--zone=a", "--zone=b"]
 
 
 @pytest.fixture(scope="module")
-def machines():
-    with lab() as network, network.cluster(*(network.machine() for _ in range(3))) as network.nodes:
+def machines(tmp_path_factory):
+    etc = tmp_path_factory.mktemp("etc")
+    (etc / "hosts").write_text(f"127.0.0.1 localhost\n127.0.1.1 {socket.gethostname()}\n")
+    (etc / "resolv.conf").write_text(f"nameserver {SWITCH}\n")
+    mounts = [(file, f"/etc/{file.name}") for file in etc.iterdir()]
+    with lab() as network, network.cluster(*(network.machine(*mounts) for _ in range(3))) as network.nodes:
         yield network
 
 
@@ -79,7 +84,9 @@ def assert_succeeds(cluster, lease):
 def peer_checks(network, node):
     with network.on(node.machine):
         report = network.nodes.cli("--json", "doctor", "--python=false", "--data", node.data)
-    return [(check["status"], check["detail"]) for check in json.loads(report.stdout)["checks"] if check["name"] == "peers"]
+    return [
+        (check["status"], check["detail"]) for check in json.loads(report.stdout)["checks"] if check["name"] == "peers"
+    ]
 
 
 def test_a_rank_has_one_address_however_it_asks(network):
@@ -92,12 +99,32 @@ def test_a_rank_has_one_address_however_it_asks(network):
     assert tenant.run("ls /sys/class/net").split() == ["eth0", "lo"]
 
 
+def test_a_rank_reaches_the_hosts_resolver(network):
+    tenant = Tenant(network.nodes, "resolves")
+    with socket.socket(type=socket.SOCK_DGRAM) as server:
+        server.bind((SWITCH, 53))
+        server.settimeout(60)
+        lookup = "import socket; print(socket.gethostbyname('outside.test.'))"
+        lease = tenant.start(f'[ $NODE_RANK = 0 ] || /usr/bin/python3 -c "{lookup}"', *PAIR, gpus="2xh100")
+        query, client = server.recvfrom(512)
+        question = query[12 : query.index(0, 12) + 5]
+        answer = bytes.fromhex("c00c 0001 0001 00000000 0004") + socket.inet_aton("10.77.0.99")
+        server.sendto(query[:2] + bytes.fromhex("8180 0001 0001 0000 0000") + question + answer, client)
+        network.nodes.prints(lease, "10.77.0.99")
+
+
+def test_a_container_on_the_hosts_network_does_not_take_debians_loopback_address(network):
+    tenant = Tenant(network.nodes, "debian", "--trusted")
+    printed = tenant.run("hostname -i", *PAIR, "--volume", f"{network.nodes.root}/shared:/mnt", gpus="2xh100")
+    assert sorted(line.split()[1:] for line in printed.splitlines()) == [["10.77.0.1"], ["10.77.0.2"]]
+
+
 @pytest.mark.parametrize(
     ("name", "rule", "hook", "port"),
     [
-        ("inbound", "udp dport 7499", "input", "UDP 7499 (sandboxed"),
-        ("outbound", "udp dport 7499", "output", "UDP 7499 (sandboxed"),
-        ("large", "udp dport 7499 meta length > 1400", "input", "UDP 7499 with full-size packets"),
+        ("inbound", "udp dport 7499", "input", "UDP 7499 (sandboxed multi-node jobs)"),
+        ("outbound", "udp dport 7499", "output", "UDP 7499 (sandboxed multi-node jobs)"),
+        ("large", "udp dport 7499 meta length > 1400", "input", "UDP 7499 with full-size packets (check the MTU)"),
     ],
 )
 def test_a_gang_waits_unbilled_for_its_tunnel(network, name, rule, hook, port):
@@ -105,12 +132,12 @@ def test_a_gang_waits_unbilled_for_its_tunnel(network, name, rule, hook, port):
     with firewall(network, cluster.nodes[1].machine, rule, hook=hook):
         lease = start(tenant, *PAIR)
         problem = f"n0 and n1 cannot reach each other on {port}"
-        wait(lambda: problem in cluster.json("show", lease).get("reason", ""), "the reason")
+        wait(lambda: problem in (cluster.json("show", lease)["waits_because"] or ""), "the reason")
         assert problem in tenant.ok("why", lease)
         wait(lambda: "paths-blocked" in json.dumps(cluster.json("cluster", "status")), "the warning")
         assert "no path to n" in cluster.ok("node", "list")
-        assert peer_checks(network, cluster.nodes[0]) == [("warning", f"no response from n1 at 10.77.0.2 on {port}" + (" (check the MTU)" if name == "large" else " multi-node jobs)"))]
-        assert (tenant.balance(), tenant.cli("logs", lease).stdout) == (0, b"")
+        assert peer_checks(network, cluster.nodes[0]) == [("warning", f"no response from n1 at 10.77.0.2 on {port}")]
+        assert (tenant.balance(), cluster.json("show", lease)["expires_ms"]) == (0, None)
         assert not any(node.get("cordoned") for node in cluster.view().values())
         # Neither node loses other work.
         assert tenant.run("echo alone", "--zone=b", gpus="2xh100") == "alone\n"
@@ -122,7 +149,7 @@ def test_a_gang_waits_unbilled_for_its_tunnel(network, name, rule, hook, port):
 def test_a_gang_moves_away_from_the_node_that_reaches_nobody(network):
     cluster, tenant = network.nodes, Tenant(network.nodes, "moves")
     with firewall(network, cluster.nodes[1].machine, "udp dport 7499"):
-        ended = assert_succeeds(cluster, start(tenant, "--nodes", 2, "--prefer=zone:b=100", "--spread=zones"))
+        ended = assert_succeeds(cluster, start(tenant, "--nodes", 2, "--prefer=zone:b=100", "--spread"))
         assert sorted(member["label"] for member in ended["members"]) == ["n0", "n2"]
         assert [cluster.view()[name]["launch_failures"] for name in ("n0", "n2")] == [0, 0]
 

@@ -1,6 +1,7 @@
 //! The files of a container's `/etc` that depend on the run: its names, its resolver and, without an image, its user.
 
 use std::fs;
+use std::net::IpAddr;
 use std::path::Path;
 
 use holdfast_executor::supervisor::setup::{HOST_LOOPBACK, NAMESERVER};
@@ -26,6 +27,9 @@ impl Plan {
     pub(super) fn etc(&self) -> Vec<(&'static str, String)> {
         let on_host = |name: &str| fs::read_to_string(Path::new("/etc").join(name)).unwrap_or_default();
         let mut files = vec![("hosts", on_host("hosts")), ("resolv.conf", on_host("resolv.conf"))];
+        if let (Some(address), Ok(name)) = (self.gang_address, nix::unistd::gethostname()) {
+            files[0].1 = with_address(&files[0].1, &name.to_string_lossy(), address);
+        }
         if self.network.is_private() {
             let resolver = on_host("resolv.conf");
             let kept: Vec<_> = resolver
@@ -73,5 +77,46 @@ impl Plan {
         // The host's /etc is read-only, so it cannot gain a mount point.
         files.retain(|(name, _)| self.image.is_some() || Path::new("/etc").join(name).symlink_metadata().is_ok());
         files
+    }
+}
+
+/// Moves a host's name from the loopback lines of a hosts file to `address`. Debian and Ubuntu map it to 127.0.1.1,
+/// which a rank would advertise to the others.
+fn with_address(hosts: &str, name: &str, address: IpAddr) -> String {
+    let rewrite = |line: &str| {
+        let words = Vec::from_iter(line.split_whitespace().take_while(|word| !word.starts_with('#')));
+        match words.split_first() {
+            Some((ip, names)) if names.contains(&name) && ip.parse().is_ok_and(|ip: IpAddr| ip.is_loopback()) => {
+                let (local, own): (Vec<&str>, Vec<&str>) =
+                    names.iter().copied().partition(|name| name.contains("localhost"));
+                let lines = [(address.to_string(), own), ((*ip).to_owned(), local)].into_iter();
+                let lines = lines.filter(|(_, names)| !names.is_empty());
+                String::from_iter(lines.map(|(ip, names)| format!("{ip} {}\n", names.join(" "))))
+            }
+            _ => format!("{line}\n"),
+        }
+    };
+    hosts.lines().map(rewrite).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_gang_on_the_hosts_network_resolves_its_name_to_a_reachable_address() {
+        for (hosts, expected) in [
+            (
+                "127.0.0.1 localhost\n127.0.1.1\tgpu1.lab gpu1 # own",
+                "127.0.0.1 localhost\n10.0.0.1 gpu1.lab gpu1\n",
+            ),
+            ("127.0.0.1 localhost gpu1", "10.0.0.1 gpu1\n127.0.0.1 localhost\n"),
+            (
+                "10.9.9.9 gpu1\n127.0.1.1 gpu10\n\n# gpu1\n",
+                "10.9.9.9 gpu1\n127.0.1.1 gpu10\n\n# gpu1\n",
+            ),
+        ] {
+            assert_eq!(with_address(hosts, "gpu1", [10, 0, 0, 1].into()), expected);
+        }
     }
 }
