@@ -1,5 +1,6 @@
 //! Checks that a volume has one writer, that its snapshots are as recent as the log claims, and that writes are lost only
-//! with a working copy.
+//! with a working copy. Also checks that a snapshot keeps its image, and that a workspace which should stop with its
+//! node restarts only if its owner caused that.
 //!
 //! Each write gives a directory a new, unique version. The checker journals these outside the cluster and compares them
 //! with the events.
@@ -8,8 +9,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use holdfast_executor::assignment::RunKey;
 use holdfast_proto::event::{Event, EventRecord};
+use holdfast_proto::failover::{InterruptionCause, OnNodeLoss};
 use holdfast_proto::fields::{Entity, FieldsSet};
 use holdfast_proto::id::{Digest, LeaseId, NodeId};
+use holdfast_proto::placement::Exit;
+use holdfast_proto::time::Timestamp;
 use holdfast_proto::volume::{VolumeName, VolumeStatus};
 
 use super::{Checker, Observation};
@@ -38,6 +42,9 @@ struct Volume {
     status: VolumeStatus,
     /// The version of every snapshot that the volume has ever had, by snapshot ID.
     snapshots: BTreeMap<u64, u64>,
+    /// The image of its current files, and that of every snapshot that it has ever had.
+    image_id: Option<u64>,
+    image_ids: BTreeMap<u64, Option<u64>>,
     /// The version that the next writer must find.
     latest: u64,
     /// The writes to each node's unsaved working copy, as (version, last log index before the write).
@@ -75,6 +82,12 @@ impl Volume {
     fn set_status(&mut self, status: &VolumeStatus, index: u64, lost: &BTreeSet<NodeId>) -> Result<(), String> {
         let (old_head, old) = (self.head(), std::mem::replace(&mut self.status, status.clone()));
         let head = self.head();
+        if status
+            .head
+            .is_some_and(|id| self.image_ids.get(&id).copied().flatten() != self.image_id)
+        {
+            return Err(format!("its snapshot was not written on image {:?}", self.image_id));
+        }
         for copy in old.superseded.iter().filter(|copy| !status.superseded.contains(copy)) {
             let last = self.journals.remove(&copy.node).and_then(|mut journal| journal.pop());
             let is_kept = last.is_none_or(|(last, _)| self.snapshots.values().any(|version| *version == last));
@@ -129,6 +142,9 @@ pub(super) struct Volumes {
     /// The current version at the time each reader was requested.
     readers: BTreeMap<(LeaseId, LeaseId), u64>,
     lost: BTreeSet<NodeId>,
+    /// The leases that stop with their node, each with its expiry while no restart is allowed. A node ends a lease that is
+    /// out of time or money by itself, and may prepare another attempt before the log follows.
+    stopping: BTreeMap<LeaseId, Option<Timestamp>>,
     /// Suspended VMs, where a workload may outlive its lease and write to a fenced directory.
     suspended: BTreeSet<NodeId>,
 }
@@ -139,6 +155,21 @@ impl Volumes {
             Event::NodeLost { node, .. } | Event::NodeRemoved { node } => drop(self.lost.insert(*node)),
             Event::NodeReturned { node, .. } => drop(self.lost.remove(node)),
             Event::FieldsSet(set) => return self.set(set),
+            Event::LeaseActivated { lease, expires, .. } if let Some(until) = self.stopping.get_mut(lease) => {
+                *until = Some(*expires);
+            }
+            Event::AllocationExited {
+                lease,
+                exit: Exit::Stopped,
+                ..
+            } if let Some(until) = self.stopping.get_mut(lease) => {
+                *until = None;
+            }
+            Event::StartAccepted { lease, .. }
+                if self.stopping.get(lease).is_some_and(|until| *until > Some(record.at)) =>
+            {
+                return Err(format!("{lease} restarts, although it should stop with its node"));
+            }
             _ => {}
         }
         Ok(())
@@ -148,14 +179,24 @@ impl Volumes {
         match entity {
             Entity::Volume(name) if let Some(record) = &fields.volume => {
                 self.ids.insert(name.clone(), record.id());
-                self.volumes
-                    .entry(record.id())
-                    .or_default()
+                let volume = self.volumes.entry(record.id()).or_default();
+                // A rename removes the old name.
+                volume
                     .status
                     .dirty
-                    .take_if(|_| record.deleted);
+                    .take_if(|_| record.deleted && record.renamed.is_none());
+                if !record.deleted {
+                    volume.image_id = record.image_id;
+                }
             }
             Entity::Volume(name) if let Some((status, id)) = fields.volume_status.as_ref().zip(self.ids.get(name)) => {
+                let is_owners = status.interruption.as_ref().is_some_and(|last| {
+                    last.restarted.is_none()
+                        && matches!(last.cause, InterruptionCause::Requested | InterruptionCause::Failed)
+                });
+                if let Some(until) = status.writer.and_then(|lease| self.stopping.get_mut(&lease)) {
+                    until.take_if(|_| is_owners);
+                }
                 let checked = self
                     .volumes
                     .entry(*id)
@@ -165,6 +206,10 @@ impl Volumes {
             }
             Entity::Checkpoints(id) if let Some(volume) = self.volumes.get_mut(id) => {
                 for snapshot in fields.checkpoints.iter().flat_map(|set| &set.list) {
+                    let image_id = snapshot.contents.as_ref().and_then(|contents| contents.image_id);
+                    if *volume.image_ids.entry(snapshot.id).or_insert(image_id) != image_id {
+                        return Err(format!("snapshot {} has changed its image", snapshot.id));
+                    }
                     let version = self.roots.get(&snapshot.manifest);
                     volume
                         .snapshots
@@ -172,6 +217,8 @@ impl Volumes {
                 }
             }
             Entity::Lease(lease) if fields.mounts.is_some() => {
+                self.stopping
+                    .extend((fields.on_node_loss == Some(OnNodeLoss::Stop)).then_some((*lease, None)));
                 self.readers
                     .extend(self.volumes.iter().map(|(id, volume)| ((*lease, *id), volume.head())));
             }

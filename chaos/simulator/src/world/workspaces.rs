@@ -1,4 +1,4 @@
-//! Clients that create, start, stop, fork, restore, read and delete workspaces and volumes.
+//! Clients that create, start, stop, fork, restore, rename, read and delete workspaces and volumes.
 //!
 //! They act on the state of any replica, however stale, and occasionally ignore it.
 
@@ -9,10 +9,13 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use holdfast_checkpoint::verify_shard;
 use holdfast_proto::command::Command;
+use holdfast_proto::failover::OnNodeLoss;
 use holdfast_proto::fields::Fields;
 use holdfast_proto::id::NodeId;
+use holdfast_proto::image::Image;
 use holdfast_proto::lease::{LeaseKind, Plan};
 use holdfast_proto::time::Span;
+use holdfast_proto::version::RELEASE_0_4;
 use holdfast_proto::volume::{Mount, VolumeAction, VolumeKind, VolumeName, VolumeSource};
 use holdfast_storage::machine::{State, invariant};
 
@@ -74,7 +77,15 @@ fn choose(state: &State, name: &VolumeName, rng: &mut Stream) -> Vec<Command> {
         let (tenant, quota) = (name.tenant.clone(), setup::QUOTA);
         return vec![Command::SetTenant { tenant, quota }];
     }
+    // A workspace alternates between two names.
+    let mut other = VolumeName::new(&name.tenant, name.kind, &setup::name(&format!("{}-renamed", name.name)));
+    let mut name = name.clone();
+    if state.volume(&other).is_ok() {
+        std::mem::swap(&mut name, &mut other);
+    }
+    let (name, level) = (&name, state.cluster.level);
     let act = |action: VolumeAction| vec![action.on(name.clone())];
+    let start = |writable, rng: &mut Stream| start(name, writable, level, rng);
     let Ok(volume) = state.volume(name) else {
         let original = state
             .volumes()
@@ -99,8 +110,14 @@ fn choose(state: &State, name: &VolumeName, rng: &mut Stream) -> Vec<Command> {
         .filter(|_| rng.chance(900))
         .map(|lease| lease.id());
     let snapshot = rng.pick(&volume.files.list).map(|snapshot| snapshot.id);
+    // Simulated nodes run no containers, so a workspace returns to a snapshot without an image, or is deleted.
+    if volume.record.image.is_some() {
+        return act(snapshot
+            .filter(|_| rng.chance(900))
+            .map_or(VolumeAction::Delete, VolumeAction::Restore));
+    }
     match (writer, rng.below(100)) {
-        (_, 0..5) => vec![start(name, false, rng)],
+        (_, 0..5) => vec![start(false, rng)],
         (_, 5..8) => act(VolumeAction::DeleteSnapshots(snapshot)),
         (Some(lease), 8..18) => vec![Command::ReleaseLease { lease }],
         (Some(lease), 18..21) => vec![Command::MigrateLease { lease, from: None }],
@@ -108,13 +125,22 @@ fn choose(state: &State, name: &VolumeName, rng: &mut Stream) -> Vec<Command> {
         (Some(_), _) => Vec::new(),
         (None, 8..15) => act(VolumeAction::Delete),
         (None, 15..35) if let Some(snapshot) = snapshot => act(VolumeAction::Restore(snapshot)),
-        (None, 35..60) => vec![start(name, true, rng), start(name, true, rng)],
-        (None, _) => vec![start(name, true, rng)],
+        (None, 35..60) => vec![start(true, rng), start(true, rng)],
+        (None, 60..68) => act(VolumeAction::Rename(other.name)),
+        (None, 68..73) => act(VolumeAction::SetImage {
+            image: Image {
+                name: "base".to_owned(),
+                pinned: Some("base@sha256:00".to_owned()),
+                ..Image::default()
+            },
+            request: String::new(),
+        }),
+        (None, _) => vec![start(true, rng)],
     }
 }
 
 /// Returns a lease that ends by itself, fails or expires, unless it is stopped.
-fn start(name: &VolumeName, writable: bool, rng: &mut Stream) -> Command {
+fn start(name: &VolumeName, writable: bool, level: u32, rng: &mut Stream) -> Command {
     let work_ms = if writable && rng.chance(600) {
         600_000
     } else {
@@ -141,10 +167,14 @@ fn start(name: &VolumeName, writable: bool, rng: &mut Stream) -> Command {
         .zones
         .extend(rng.chance(500).then(|| setup::spec(NodeId(rng.below(3))).zone));
     let target = if name.kind == VolumeKind::Volume { "/data" } else { "" };
+    let mut fields = Fields::default();
     if writable && target.is_empty() {
         lease.kind = LeaseKind::Session;
+        if level >= RELEASE_0_4 {
+            fields.on_node_loss = rng.chance(400).then_some(OnNodeLoss::Stop);
+            fields.failover_after_ms = rng.chance(400).then(|| rng.between(0, 10_000));
+        }
     }
-    let mut fields = Fields::default();
     fields.mounts = Some(vec![Mount::new(
         name.kind,
         name.name.clone(),
