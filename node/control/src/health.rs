@@ -12,6 +12,7 @@ use holdfast_device::history::{History, Incident};
 use holdfast_device::risk::{Signal, behind_peers};
 use holdfast_device::telemetry::Telemetry;
 use holdfast_device::telemetry::task::SharedTelemetry;
+use holdfast_executor::activity;
 use holdfast_proto::command::by_node;
 use holdfast_proto::fleet::{FleetAction, HORIZON, NodeHealth, Risk};
 use holdfast_proto::id::{DeviceId, Epoch, LeaseId, NodeId, TenantId};
@@ -62,6 +63,8 @@ struct User {
 
 struct HealthMonitor {
     gpus: BTreeMap<DeviceId, GpuTracker>,
+    /// When somebody last typed in a terminal of each lease.
+    typed_at: BTreeMap<LeaseId, Timestamp>,
     /// When the monitor started, on the histories' clock.
     started_ms: u64,
     /// How far that clock is ahead of the boot clock.
@@ -82,6 +85,7 @@ pub async fn report_with(shared: Shared, telemetry: SharedTelemetry, maintainabl
     let offset_ms = started_ms.saturating_sub(telemetry.now_ms());
     let mut monitor = HealthMonitor {
         gpus,
+        typed_at: BTreeMap::new(),
         started_ms,
         offset_ms,
     };
@@ -152,6 +156,10 @@ impl HealthMonitor {
             self.observe_incidents(state, slot, telemetry, (now, now_ms));
         }
         self.observe_samples(state, node, telemetry, (now, now_ms));
+        let leases = state.leases_on(node);
+        self.typed_at
+            .extend(activity::take_typing().into_iter().map(|lease| (lease, now)));
+        self.typed_at.retain(|lease, _| leases.contains(lease));
     }
 
     fn observe_incidents(
@@ -273,7 +281,11 @@ impl HealthMonitor {
                     let last_busy_at = self.gpus.get(device).and_then(|tracker| tracker.last_busy_at);
                     last_busy_at.is_some_and(|at| now.since(at.max(lease.since)).0 >= after_ms)
                 };
-                !member.allocation.devices.is_empty() && member.allocation.devices.iter().all(is_idle)
+                let is_in_use = self
+                    .typed_at
+                    .get(&lease.id())
+                    .is_some_and(|at| now.since(*at).0 < after_ms);
+                !is_in_use && !member.allocation.devices.is_empty() && member.allocation.devices.iter().all(is_idle)
             })
     }
 }

@@ -1,8 +1,12 @@
 //! Reads signs of progress from a run's directory and processes.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
+use std::sync::{Mutex, PoisonError};
+
+use holdfast_proto::id::LeaseId;
 
 use crate::launch_config::CHECKPOINTS_DIR;
 use crate::procfs;
@@ -14,6 +18,19 @@ use crate::supervisor::record::{self, IDENTITY_FILE, Identity};
 const ENTRIES_MAX: usize = 200_000;
 /// Experiment trackers keep appending to small files while a job hangs, so only this much counts as a save.
 const SAVE_BYTES_MIN: u64 = 1 << 20;
+
+/// The leases whose terminals have had input since [`take_typing`].
+static TYPING: Mutex<BTreeSet<LeaseId>> = Mutex::new(BTreeSet::new());
+
+/// Records input to one of a lease's terminals.
+pub fn record_typing(lease: LeaseId) {
+    TYPING.lock().unwrap_or_else(PoisonError::into_inner).insert(lease);
+}
+
+/// Returns the leases in which somebody has typed since the last call.
+pub fn take_typing() -> BTreeSet<LeaseId> {
+    std::mem::take(&mut TYPING.lock().unwrap_or_else(PoisonError::into_inner))
+}
 
 /// The counters in a supervisor's latest progress record.
 #[derive(Debug, Clone, Copy, Default)]

@@ -1,5 +1,7 @@
 //! Access to a running workload from outside: exec, standard input, port connections and kill.
 
+pub mod session;
+
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::fs::{self, File, OpenOptions};
@@ -76,7 +78,8 @@ pub fn pids(run_dir: &Path) -> Vec<i32> {
 }
 
 /// Returns a command that runs `argv` in the workload's namespaces and cgroup, with its environment. With `terminal`, its standard
-/// input becomes the controlling terminal. It passes SIGHUP on, and exits as `argv` does.
+/// input becomes the controlling terminal. It passes SIGHUP on, and exits as `argv` does. Daemons of earlier releases
+/// run it like that; this one makes it a [`session`].
 pub fn command(program: &Path, run_dir: &Path, terminal: Option<&str>, argv: &[String]) -> io::Result<Command> {
     let mut command = Command::new(program);
     command
@@ -257,21 +260,24 @@ fn enter(run_dir: &Path, terminal: bool, argv: &[OsString]) -> io::Result<u8> {
     let identity = running(run_dir)?;
     let mut spec: Spec = record::read(run_dir, record::SPEC_FILE)?.ok_or(io::ErrorKind::InvalidData)?;
     let (setup, term) = (Setup::load(run_dir, &mut spec)?, std::env::var("TERM").ok());
+    let options = session::Options::given();
     let log = run_dir
         .join(BUNDLE_DIR)
         .join(format!("exec-{}.log", std::process::id()));
-    let (mut command, join_files) = match &setup.container {
+    let (command, join_files) = match &setup.container {
         Some(container) => {
             let mut runc = Command::new(&container.runc);
             runc.arg("--log")
                 .arg(&log)
                 .args(["--root", "state", "exec"])
                 // The command then waits for the end of a snapshot's pause.
-                .args(run_dir.join(pause::MARKER_FILE).exists().then_some("--ignore-paused"))
-                .args(terminal.then_some("--tty"));
-            runc.args(term.map(|name| format!("--env=TERM={name}")))
-                .args(["--", CONTAINER_NAME])
-                .args(argv);
+                .args(run_dir.join(pause::MARKER_FILE).exists().then_some("--ignore-paused"));
+            if options.is_none() {
+                runc.args(terminal.then_some("--tty"))
+                    .args(term.map(|name| format!("--env=TERM={name}")))
+                    .args(["--", CONTAINER_NAME])
+                    .args(argv);
+            }
             runc.env_clear().current_dir(run_dir.join(BUNDLE_DIR));
             (runc, Vec::new())
         }
@@ -301,6 +307,27 @@ fn enter(run_dir: &Path, terminal: bool, argv: &[OsString]) -> io::Result<u8> {
         setns(network, CloneFlags::CLONE_NEWNET)?;
     }
     let parent = join_namespaces(run_dir, &identity)?;
+    let launch = session::Launch {
+        command,
+        argv,
+        join_files,
+        log: is_container.then_some(log),
+    };
+    match options {
+        Some(options) => session::run(launch, options),
+        None => run_attached(launch, terminal, parent),
+    }
+}
+
+/// Runs the command on this process's own streams.
+fn run_attached(launch: session::Launch<'_>, terminal: bool, parent: Pid) -> io::Result<u8> {
+    let session::Launch {
+        mut command,
+        join_files,
+        log,
+        ..
+    } = launch;
+    let (is_container, log) = (log.is_some(), log.unwrap_or_default());
     let signals: SigSet = [Signal::SIGCHLD, Signal::SIGHUP].into_iter().collect();
     signals.thread_block()?;
     // SAFETY: this process has one thread, and the closure only makes system calls.

@@ -1,26 +1,27 @@
 //! Serves a connection to a running workload: a command, its standard input, a port, or an archive to unpack.
 
+mod command;
+mod session;
 mod ssh;
+mod terminal;
 
 use std::collections::BTreeMap;
 use std::io;
-use std::os::fd::OwnedFd;
 use std::path::Path;
-use std::process::Stdio;
 use std::sync::{Arc, LazyLock, Mutex};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use holdfast_base::share::{Pool, Share, tenants_memory_mib};
-use holdfast_client::wire::job::{Control, Frame, Size};
+use holdfast_client::wire::job::{Control, Frame};
+use holdfast_client::wire::ssh::Session;
 use holdfast_executor::assignment::RunKey;
 use holdfast_executor::enter;
 use holdfast_proto::id::LeaseId;
-use rustix::pty::OpenptFlags;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::unix::pipe;
 use tokio::sync::mpsc::{Receiver, Sender};
-use tokio::sync::{oneshot, watch};
+use tokio::sync::watch;
 
 use crate::admission::{Input, Work};
 use crate::context::JobContext;
@@ -38,8 +39,6 @@ static COMMANDS: LazyLock<Pool> = LazyLock::new(|| {
 const READ_BYTES: usize = 64 << 10;
 /// After a command has exited, output is read until it pauses this long: a background process may keep the pipe open.
 const LINGER: Duration = Duration::from_millis(200);
-/// Time for a client's first message.
-const FIRST_MESSAGE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The commands and listeners that clients have open in this node's workloads.
 #[derive(Default)]
@@ -70,10 +69,7 @@ pub(crate) async fn connect(
     mut input: Receiver<Frame>,
     output: Sender<Frame>,
 ) -> io::Result<u8> {
-    let first = tokio::time::timeout(FIRST_MESSAGE_TIMEOUT, input.recv())
-        .await
-        .ok()
-        .flatten();
+    let first = input.recv().await;
     let request = || Work::Request(context.party_of(lease));
     let run = context
         .blocking(request(), move |context| files::last_run(context, lease))
@@ -82,7 +78,7 @@ pub(crate) async fn connect(
     match first {
         Some(Frame::Control(Control::Stdin)) => match enter::stdin(&directory) {
             Ok(pipe) => {
-                feed(input, pipe::Sender::from_file(pipe)?, None).await;
+                feed(input, pipe::Sender::from_file(pipe)?).await;
                 Ok(0)
             }
             Err(error) if enter::is_running(&directory) => Err(error),
@@ -91,7 +87,14 @@ pub(crate) async fn connect(
         },
         _ if !enter::is_running(&directory) => Err(io::Error::other(format!("the workload of {lease} has ended"))),
         Some(Frame::Control(Control::Exec { command, terminal })) if !command.is_empty() => {
-            start(context, commands, run, command, terminal, input, &output).await
+            let mut session = Session::default();
+            session.terminal = terminal;
+            let request = command::Request {
+                argv: command,
+                session,
+                has_preamble: false,
+            };
+            command::run(context, commands, run, request, input, &output).await
         }
         Some(Frame::Control(Control::Ssh(request))) => {
             ssh::serve(context, commands, run, request, input, &output).await
@@ -125,38 +128,13 @@ pub(crate) async fn connect(
     }
 }
 
-/// Runs a command beside the workload.
-async fn start(
-    context: &Arc<JobContext>,
-    commands: &Commands,
-    run: RunKey,
-    argv: Vec<String>,
-    terminal: Option<(String, Size)>,
-    input: Receiver<Frame>,
-    output: &Sender<Frame>,
-) -> io::Result<u8> {
-    let (slot, (name, size)) = (commands.admit(context, run.lease)?, terminal.unzip());
-    let command = context
-        .blocking(Work::Request(context.party_of(run.lease)), move |context| {
-            enter::command(&context.program, &context.directory(run), name.as_deref(), &argv)
-        })
-        .await?;
-    exec(command, size, slot, input, output).await
-}
-
 /// Writes the client's input until it ends, or the reader has gone.
-async fn feed(mut input: Receiver<Frame>, mut to: impl AsyncWrite + Unpin, terminal: Option<&OwnedFd>) {
+async fn feed(mut input: Receiver<Frame>, mut to: impl AsyncWrite + Unpin) {
     while let Some(frame) = input.recv().await {
-        let written = match (frame, terminal) {
-            // A terminal cannot be half closed, but Ctrl-D ends a read.
-            (Frame::Stdin(data), Some(_)) if data.is_empty() => to.write_all(b"\x04").await,
-            (Frame::Stdin(data), None) if data.is_empty() => return drop(to.shutdown().await),
-            (Frame::Stdin(data), _) => to.write_all(&data).await,
-            (Frame::Control(Control::Resize(size)), Some(terminal)) => resize(terminal, size),
-            _ => Ok(()),
-        };
-        if written.is_err() {
-            return;
+        match frame {
+            Frame::Stdin(data) if data.is_empty() => return drop(to.shutdown().await),
+            Frame::Stdin(data) if to.write_all(&data).await.is_err() => return,
+            _ => {}
         }
     }
 }
@@ -187,95 +165,6 @@ async fn drain(
     }
 }
 
-fn resize(terminal: &OwnedFd, Size { rows, columns }: Size) -> io::Result<()> {
-    Ok(rustix::termios::tcsetwinsize(
-        terminal,
-        rustix::termios::Winsize {
-            ws_row: rows,
-            ws_col: columns,
-            ws_xpixel: 0,
-            ws_ypixel: 0,
-        },
-    )?)
-}
-
-/// Returns the master and slave of a new pseudoterminal.
-fn open_terminal(size: Size) -> io::Result<(OwnedFd, OwnedFd)> {
-    let flags = OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC;
-    let master = rustix::pty::openpt(flags)?;
-    rustix::pty::unlockpt(&master)?;
-    resize(&master, size)?;
-    let slave = rustix::pty::ioctl_tiocgptpeer(&master, flags)?;
-    rustix::fs::fcntl_setfl(&master, rustix::fs::OFlags::NONBLOCK)?;
-    Ok((master, slave))
-}
-
-async fn exec(
-    mut command: std::process::Command,
-    size: Option<Size>,
-    slot: impl Send + 'static,
-    input: Receiver<Frame>,
-    output: &Sender<Frame>,
-) -> io::Result<u8> {
-    let (terminal, slave) = size.map(open_terminal).transpose()?.unzip();
-    let stdio = || {
-        slave
-            .as_ref()
-            .map_or(Ok(Stdio::piped()), |slave| slave.try_clone().map(Stdio::from))
-    };
-    command.stdin(stdio()?).stdout(stdio()?).stderr(stdio()?);
-    let mut child = tokio::process::Command::from(command).spawn()?;
-    drop(slave);
-    let (stdin, stdout): (Box<dyn AsyncWrite + Unpin + Send>, Box<dyn AsyncRead + Unpin + Send>) = match &terminal {
-        Some(master) => (
-            Box::new(pipe::Sender::from_owned_fd_unchecked(master.try_clone()?)?),
-            Box::new(pipe::Receiver::from_owned_fd_unchecked(master.try_clone()?)?),
-        ),
-        None => child
-            .stdin
-            .take()
-            .zip(child.stdout.take())
-            .map(|(stdin, stdout)| (Box::new(stdin) as _, Box::new(stdout) as _))
-            .ok_or(io::ErrorKind::BrokenPipe)?,
-    };
-    let stderr = child.stderr.take();
-    let ((set_exit, mut exit), (_connected, hung_up)) = (watch::channel(None), oneshot::channel::<()>());
-    tokio::spawn(async move {
-        tokio::select! {
-            _ = child.wait() => {}
-            _ = hung_up => if let Some(pid) = child.id().and_then(|pid| rustix::process::Pid::from_raw(pid.cast_signed())) {
-                // It is not reaped yet, so the pid is still its own.
-                let _ = rustix::process::kill_process(pid, rustix::process::Signal::HUP);
-            },
-        }
-        // A process that a signal killed reports 137, as for SIGKILL in a shell.
-        set_exit.send_replace(Some(
-            child
-                .wait()
-                .await
-                .ok()
-                .and_then(|status| status.code())
-                .map_or(137, |code| code as u8),
-        ));
-        drop(slot);
-    });
-    let errors = futures_util::future::OptionFuture::from(
-        stderr.map(|stderr| drain(stderr, output, Frame::Stderr, exit.clone())),
-    );
-    let outputs = futures_util::future::join(drain(stdout, output, Frame::Stdout, exit.clone()), errors);
-    let finished = async {
-        outputs.await;
-        exit.wait_for(Option::is_some)
-            .await
-            .map(|code| code.unwrap_or(1))
-            .map_err(io::Error::other)
-    };
-    tokio::select! {
-        finished = finished => finished,
-        never = async { feed(input, stdin, terminal.as_ref()).await; std::future::pending().await } => never,
-    }
-}
-
 async fn forward(socket: std::net::TcpStream, input: Receiver<Frame>, output: &Sender<Frame>) -> io::Result<u8> {
     // A template's Unix socket has no such option.
     let _ = socket.set_nodelay(true);
@@ -286,7 +175,7 @@ async fn forward(socket: std::net::TcpStream, input: Receiver<Frame>, output: &S
         drain(from, output, Frame::Stdout, never_exits).await;
         drop(output.send(Frame::Stdout(Bytes::new())).await);
     };
-    tokio::join!(feed(input, to, None), responses);
+    tokio::join!(feed(input, to), responses);
     Ok(0)
 }
 

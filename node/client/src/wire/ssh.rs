@@ -98,4 +98,78 @@ pub enum SshRequest {
     Listen(u16),
     /// Take a connection to that port.
     Accept(u16),
+    /// As `shell`, with more options. From cluster version 25, like the following.
+    #[doc(hidden)]
+    Session(Box<Session>),
+    /// Listen on a Unix socket, by default in a new private directory. The output is [`SocketPaths`].
+    #[doc(hidden)]
+    ListenUnix(Option<String>),
+    /// A later message of a session, with a name such as `TERM`. From the client, it signals the command's process
+    /// group. From the server, it reports what killed the command.
+    #[doc(hidden)]
+    Signal(String),
+}
+
+impl SshRequest {
+    /// Returns the session that this starts, in either form.
+    #[doc(hidden)]
+    pub fn session(&self) -> Option<Box<Session>> {
+        match self.clone() {
+            Self::Shell { command, terminal } => Some(Box::new(Session {
+                command,
+                terminal,
+                ..Session::default()
+            })),
+            Self::Session(session) => Some(session),
+            _ => None,
+        }
+    }
+}
+
+/// A run of the user's shell.
+#[doc(hidden)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct Session {
+    /// A command line; without one, it is a login shell.
+    pub command: Option<String>,
+    /// The value of `TERM` and the size, for a shell that gets a terminal.
+    pub terminal: Option<(String, Size)>,
+    /// The terminal's modes, as the opcodes and values of RFC 4254.
+    pub modes: Vec<(u8, u32)>,
+    /// Added to the workload's variables.
+    pub variables: Vec<(String, String)>,
+    /// The arguments of `xauth add`.
+    pub x11_authority: Option<String>,
+    /// As under sshd, a command without a terminal outlives the connection, and the signal that kills one is reported.
+    pub as_sshd: bool,
+    /// Lines to print first, unless the user has a `.hushlogin`.
+    pub greeting: Vec<String>,
+    /// More lines, for the first greeting since the workload started.
+    pub first_greeting: Vec<String>,
+}
+
+/// Splits the output of a Unix listener into paths. The first is its own. Each further one stands for a connection,
+/// which `connect-unix` to that path takes.
+#[doc(hidden)]
+#[derive(Debug, Default)]
+pub struct SocketPaths(Vec<u8>);
+
+impl SocketPaths {
+    /// Above the length of any socket's path.
+    const LINE_BYTES_MAX: usize = 256;
+
+    /// Adds output, once [`Self::pop`] has found no more.
+    pub fn push(&mut self, output: &[u8]) {
+        self.0.truncate(Self::LINE_BYTES_MAX);
+        self.0.extend(output);
+    }
+
+    /// Takes the next path.
+    pub fn pop(&mut self) -> Option<String> {
+        let end = self.0.iter().position(|byte| *byte == b'\n')?;
+        let line = Vec::from_iter(self.0.drain(..=end));
+        Some(String::from_utf8_lossy(&line[..end]).into_owned())
+    }
 }

@@ -8,14 +8,15 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use holdfast_client::wire::job::{Control, Frame};
-use holdfast_client::wire::ssh::{SshRequest, TOOL_COMMAND};
+use holdfast_client::wire::ssh::{Session, SshRequest, TOOL_COMMAND};
 use holdfast_executor::assignment::RunKey;
 use holdfast_executor::enter;
 use holdfast_executor::supervisor::record;
 use holdfast_executor::supervisor::setup::{SETUP_FILE, Setup};
 use tokio::sync::mpsc::{Receiver, Sender};
 
-use super::{Commands, forward, start};
+use super::command::{self, Request};
+use super::{Commands, forward, session};
 use crate::admission::Work;
 use crate::context::JobContext;
 use crate::oci::tools;
@@ -72,12 +73,35 @@ pub(super) async fn serve(
             .map(str::to_owned)
             .collect()
     };
-    let (argv, terminal) = match request {
-        SshRequest::Shell { command, terminal } => (
-            tool(&["/bin/sh", "-c", LOGIN, "sh", &command.unwrap_or_default()], &[]),
-            terminal,
-        ),
-        SshRequest::Sftp => (tool(&[], &["sftp"]), None),
+    let argv = match request {
+        _ if let Some(mut session) = request.session() => {
+            let claim = move |context: &JobContext| session::claim_first_greeting(&context.directory(run));
+            if !session.first_greeting.is_empty()
+                && context
+                    .blocking(Work::Request(context.party_of(run.lease)), claim)
+                    .await
+            {
+                session.greeting.append(&mut session.first_greeting);
+            }
+            let script = [session::PROLOGUE, LOGIN].concat();
+            let argv = tool(
+                &[
+                    "/bin/sh",
+                    "-c",
+                    &script,
+                    "sh",
+                    session.command.as_deref().unwrap_or_default(),
+                ],
+                &[],
+            );
+            let request = Request {
+                argv,
+                session: *session,
+                has_preamble: true,
+            };
+            return command::run(context, commands, run, request, input, output).await;
+        }
+        SshRequest::Sftp => tool(&[], &["sftp"]),
         // The usual case needs no process.
         SshRequest::Connect(host, port) if owns_loopback && ["localhost", "127.0.0.1", "::1"].contains(&&*host) => {
             let socket = context
@@ -89,8 +113,10 @@ pub(super) async fn serve(
             drop(output.send(Frame::Stdout(Bytes::from_static(&[0]))).await);
             return forward(socket, input, output).await;
         }
-        SshRequest::Connect(host, port) => (tool(&[], &["tcp", &host, &port.to_string()]), None),
-        SshRequest::ConnectUnix(path) => (tool(&[], &["unix", &path]), None),
+        SshRequest::Connect(host, port) => tool(&[], &["tcp", &host, &port.to_string()]),
+        SshRequest::ConnectUnix(path) => tool(&[], &["unix", &path]),
+        SshRequest::ListenUnix(None) => tool(&[], &["listen"]),
+        SshRequest::ListenUnix(Some(path)) => tool(&[], &["listen", &path]),
         SshRequest::Listen(_) if !owns_loopback => {
             return Err(io::Error::other(
                 "a sandbox on the host's network cannot have remote forwards",
@@ -106,7 +132,12 @@ pub(super) async fn serve(
         }
         _ => return Err(io::ErrorKind::Unsupported.into()),
     };
-    start(context, commands, run, argv, terminal, input, output).await
+    let request = Request {
+        argv,
+        session: Session::default(),
+        has_preamble: false,
+    };
+    command::run(context, commands, run, request, input, output).await
 }
 
 async fn listen(
