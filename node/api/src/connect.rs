@@ -1,5 +1,8 @@
 //! `/v1/leases/{lease}/connect`: a WebSocket to a running workload, for `exec`, standard input, ports and copying files in.
 
+mod outlook;
+pub(crate) mod terminal;
+
 use std::time::Duration;
 
 use axum::extract::ws::{Message, WebSocket, WebSocketUpgrade};
@@ -100,8 +103,7 @@ pub(crate) async fn connect(
         return Ok(splice(api, caller, request, peer, slot));
     }
     let session_api = api.clone();
-    let session =
-        move |input, output| async move { Ok(session_api.jobs()?.clone().connect(lease, input, output).await?) };
+    let session = move |input, output| async move { terminal::serve(&session_api, lease, input, output).await };
     accept(api, caller, request, slot, session).await
 }
 

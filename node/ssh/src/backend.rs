@@ -25,6 +25,12 @@ pub trait Login: Send + Sync {
         None
     }
 
+    /// Whether every node serves [`holdfast_client::wire::ssh::Session`] and Unix listeners.
+    #[doc(hidden)]
+    fn has_sessions(&self) -> bool {
+        false
+    }
+
     /// Serves one connection to the workload, and returns its exit code.
     fn connect(&self, input: Receiver<Frame>, output: Sender<Frame>) -> BoxFuture<'_, Result<u8, String>>;
     /// Completes, with the reason, when the key no longer works.

@@ -26,6 +26,7 @@ use tokio::sync::mpsc::{Receiver, Sender};
 use crate::account::notice::cause_suffix;
 use crate::admission::{Party, Permit};
 use crate::auth::{Caller, grant, token_time};
+use crate::connect::terminal::{self, Watch};
 use crate::problem::Failure;
 use crate::{Api, forward, read, revocation};
 
@@ -214,8 +215,7 @@ impl KeyLogin {
     ) -> Result<u8, String> {
         let (api, token) = (&self.api, caller.token);
         if node == api.parts().node {
-            let served = async { api.jobs()?.clone().connect(lease, input, output).await };
-            return served.await.map_err(|error| error.to_string());
+            return terminal::serve(api, lease, input, output).await.map_err(detail);
         }
         // A fixed WebSocket key is safe: it only guards against caching proxies, and nodes connect directly.
         let handshake = [
@@ -230,17 +230,21 @@ impl KeyLogin {
             grant::issue_header(api, token, node, lease),
         );
         let response = forward::get_with(api, node, grant, &path, &headers, None).await;
-        relay(node, response.map_err(detail)?, input, output).await
+        relay(node, &Watch::new(api, lease), response.map_err(detail)?, input, output).await
     }
 }
 
 async fn relay(
     node: NodeId,
+    watch: &Watch<'_>,
     response: reqwest::Response,
     mut input: Receiver<Frame>,
     output: Sender<Frame>,
 ) -> Result<u8, String> {
-    let lost = |_| "the connection to the lease's node was lost".to_owned();
+    let lost = |_| {
+        let why = watch.closure().map(|why| format!("; {why}"));
+        format!("the connection to the lease's node was lost{}", why.unwrap_or_default())
+    };
     let (mut sender, mut receiver) = connection::upgrade(node.to_string(), response).await.map_err(lost)?;
     let send = async {
         while let Some(frame) = input.recv().await
@@ -263,6 +267,10 @@ async fn relay(
 impl Login for KeyLogin {
     fn connect(&self, input: Receiver<Frame>, output: Sender<Frame>) -> BoxFuture<'_, Result<u8, String>> {
         Box::pin(self.serve(input, output))
+    }
+
+    fn has_sessions(&self) -> bool {
+        self.api.parts().committed.state().cluster.level >= holdfast_proto::version::RELEASE_0_4
     }
 
     fn notice(&self) -> Option<String> {
