@@ -4,7 +4,7 @@ mod nccl;
 mod python;
 
 use std::collections::BTreeMap;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
+use std::net::IpAddr;
 use std::{env, io};
 
 use holdfast_executor::core::PrepareRequest;
@@ -74,31 +74,7 @@ fn driver_directory() -> Option<String> {
 
 /// The interface with the node's advertised address. Behind NAT, or for a name that is loopback here, the one that leads to a peer.
 fn interface(state: &State, own: NodeId, members: &[NodeId]) -> Option<String> {
-    let addresses = |node: &NodeId| {
-        let found = state
-            .nodes
-            .get(node)
-            .and_then(|node| network::resolve(&node.spec.address).ok());
-        found.unwrap_or_default()
-    };
-    let advertised = addresses(&own).into_iter().map(|address| address.ip());
-    let peers = members.iter().filter(|member| **member != own).flat_map(addresses);
-    advertised
-        .filter(|ip| !ip.is_loopback())
-        .chain(peers.filter_map(source_for))
-        .find_map(interface_with)
-}
-
-/// Looks up the source address in the routing table. Connecting a UDP socket sends nothing.
-fn source_for(peer: SocketAddr) -> Option<IpAddr> {
-    let any = if peer.is_ipv4() {
-        IpAddr::from(Ipv4Addr::UNSPECIFIED)
-    } else {
-        Ipv6Addr::UNSPECIFIED.into()
-    };
-    let socket = UdpSocket::bind((any, 0)).ok()?;
-    socket.connect(peer).ok()?;
-    Some(socket.local_addr().ok()?.ip())
+    network::own_addresses(state, own, members).find_map(interface_with)
 }
 
 fn interface_with(ip: IpAddr) -> Option<String> {
