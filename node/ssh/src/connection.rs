@@ -1,10 +1,8 @@
 //! Responds to the requests of one SSH connection.
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
 use std::sync::Arc;
 
-use holdfast_client::wire::job::{Control, Frame};
 use holdfast_client::wire::ssh::SshRequest;
 use russh::keys::HashAlg;
 use russh::server::{Auth, ChannelOpenHandle, Handle, Handler, Msg, PublicKeyOffer, Session, VerifiedPublicKey};
@@ -15,6 +13,8 @@ use tokio::task::{AbortHandle, JoinSet};
 use crate::backend::{Cluster, Login};
 use crate::channel::{self, Connection};
 use crate::key::text_of;
+use crate::listener::{Listener, Purpose};
+use crate::session::{self, Addresses};
 
 /// Maximum remote forwards per connection.
 const LISTENERS_MAX: usize = 16;
@@ -24,9 +24,16 @@ const REQUEST_BYTES_MAX: usize = 256 << 10;
 
 type Authenticated = oneshot::Sender<(Arc<dyn Login>, Handle)>;
 
+/// Where a remote forward listens.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum Forward {
+    Port(u32),
+    Socket(String),
+}
+
 pub(crate) struct Client {
     cluster: Arc<dyn Cluster>,
-    from: SocketAddr,
+    addresses: Addresses,
     is_refreshed: bool,
     authenticated: Option<Authenticated>,
     login: Option<Arc<dyn Login>>,
@@ -34,14 +41,14 @@ pub(crate) struct Client {
     tasks: JoinSet<()>,
     /// Each session's task, and the total bytes of its requests so far.
     sessions: BTreeMap<ChannelId, (AbortHandle, usize)>,
-    listeners: BTreeMap<u32, AbortHandle>,
+    listeners: BTreeMap<Forward, AbortHandle>,
 }
 
 impl Client {
-    pub(crate) fn new(cluster: Arc<dyn Cluster>, from: SocketAddr, authenticated: Authenticated) -> Self {
+    pub(crate) fn new(cluster: Arc<dyn Cluster>, addresses: Addresses, authenticated: Authenticated) -> Self {
         Self {
             cluster,
-            from,
+            addresses,
             is_refreshed: false,
             authenticated: Some(authenticated),
             login: None,
@@ -69,6 +76,15 @@ impl Client {
         (*total <= REQUEST_BYTES_MAX).then_some(()).ok_or(Error::RequestDenied)
     }
 
+    fn may_listen(&mut self) -> bool {
+        self.listeners.retain(|_, task| !task.is_finished());
+        self.listeners.len() < LISTENERS_MAX
+    }
+
+    fn cancel(&mut self, forward: &Forward) -> bool {
+        self.listeners.remove(forward).inspect(AbortHandle::abort).is_some()
+    }
+
     fn spawn(&mut self, task: impl Future<Output = ()> + Send + 'static) -> AbortHandle {
         while self.tasks.try_join_next().is_some() {}
         self.tasks.spawn(task)
@@ -77,6 +93,13 @@ impl Client {
 
 fn verdict(is_accepted: bool) -> Auth {
     if is_accepted { Auth::Accept } else { Auth::reject() }
+}
+
+fn reply(is_accepted: bool, channel: ChannelId, session: &mut Session) -> Result<(), Error> {
+    match is_accepted {
+        true => session.channel_success(channel),
+        false => session.channel_failure(channel),
+    }
 }
 
 // Channel requests also reach the channel's task, but are acknowledged here so that replies keep the request order.
@@ -92,7 +115,7 @@ impl Handler for Client {
         self.refresh().await;
         self.login = self.cluster.login(user, &text_of(key.public_key));
         if self.login.is_some() {
-            tracing::info!(from = %self.from, ?user, key = %key.public_key.fingerprint(HashAlg::Sha256), "SSH login");
+            tracing::info!(from = %self.addresses.client, ?user, key = %key.public_key.fingerprint(HashAlg::Sha256), "SSH login");
         }
         Ok(verdict(self.login.is_some()))
     }
@@ -108,9 +131,16 @@ impl Handler for Client {
         &mut self,
         channel: Channel<Msg>,
         reply: ChannelOpenHandle,
-        _: &mut Session,
+        session: &mut Session,
     ) -> Result<(), Error> {
-        let (id, task) = (channel.id(), self.spawn(channel::session(self.login()?, channel)));
+        let (id, reports_signals) = (channel.id(), session::reads_exit_signal(session.remote_sshid()));
+        let task = self.spawn(session::serve(
+            self.login()?,
+            channel,
+            session.handle(),
+            self.addresses,
+            reports_signals,
+        ));
         self.sessions.retain(|_, (task, _)| !task.is_finished());
         self.sessions.insert(id, (task, 0));
         reply.accept().await;
@@ -153,31 +183,40 @@ impl Handler for Client {
     }
 
     async fn tcpip_forward(&mut self, address: &str, port: &mut u32, session: &mut Session) -> Result<bool, Error> {
-        self.listeners.retain(|_, task| !task.is_finished());
-        let Some(wanted) = u16::try_from(*port)
-            .ok()
-            .filter(|_| self.listeners.len() < LISTENERS_MAX)
-        else {
+        let Some(wanted) = u16::try_from(*port).ok().filter(|_| self.may_listen()) else {
             return Ok(false);
         };
-        let mut listener = Connection::open(self.login()?, SshRequest::Listen(wanted));
-        match listener.output.recv().await {
-            Some(Frame::Control(Control::Port(bound))) => *port = bound.into(),
-            Some(Frame::Control(Control::Error(reason))) => return session.debug(true, &reason, "en").map(|()| false),
-            _ => return Ok(false),
+        match Listener::on_port(self.login()?, wanted).await {
+            Ok((listener, bound)) => {
+                *port = bound.into();
+                let task = self.spawn(listener.serve(Purpose::Port(address.to_owned(), bound), session.handle()));
+                self.listeners.insert(Forward::Port(*port), task);
+                Ok(true)
+            }
+            Err(reason) => session.debug(true, &reason, "en").map(|()| false),
         }
-        let task = self.spawn(channel::listen(
-            self.login()?,
-            listener,
-            address.to_owned(),
-            session.handle(),
-        ));
-        self.listeners.insert(*port, task);
-        Ok(true)
     }
 
     async fn cancel_tcpip_forward(&mut self, _: &str, port: u32, _: &mut Session) -> Result<bool, Error> {
-        Ok(self.listeners.remove(&port).inspect(AbortHandle::abort).is_some())
+        Ok(self.cancel(&Forward::Port(port)))
+    }
+
+    async fn streamlocal_forward(&mut self, path: &str, session: &mut Session) -> Result<bool, Error> {
+        if !self.may_listen() || path.contains(['\n', '\0']) {
+            return Ok(false);
+        }
+        match Listener::on_path(self.login()?, Some(path.to_owned())).await {
+            Ok((listener, _)) => {
+                let task = self.spawn(listener.serve(Purpose::Socket(path.to_owned()), session.handle()));
+                self.listeners.insert(Forward::Socket(path.to_owned()), task);
+                Ok(true)
+            }
+            Err(reason) => session.debug(true, &reason, "en").map(|()| false),
+        }
+    }
+
+    async fn cancel_streamlocal_forward(&mut self, path: &str, _: &mut Session) -> Result<bool, Error> {
+        Ok(self.cancel(&Forward::Socket(path.to_owned())))
     }
 
     async fn channel_close(&mut self, channel: ChannelId, _: &mut Session) -> Result<(), Error> {
@@ -214,13 +253,13 @@ impl Handler for Client {
 
     async fn subsystem_request(&mut self, channel: ChannelId, name: &str, session: &mut Session) -> Result<(), Error> {
         self.count_request_bytes(channel, name.len())?;
-        match name {
-            "sftp" => session.channel_success(channel),
-            _ => session.channel_failure(channel),
-        }
+        reply(name == "sftp", channel, session)
     }
 
-    // Rejected, because clients send their locale, which few images have.
+    async fn agent_request(&mut self, _: ChannelId, _: &mut Session) -> Result<bool, Error> {
+        Ok(self.login()?.has_sessions())
+    }
+
     async fn env_request(
         &mut self,
         channel: ChannelId,
@@ -229,7 +268,11 @@ impl Handler for Client {
         session: &mut Session,
     ) -> Result<(), Error> {
         self.count_request_bytes(channel, name.len() + value.len())?;
-        session.channel_failure(channel)
+        reply(
+            self.login()?.has_sessions() && session::accepts_variable(name),
+            channel,
+            session,
+        )
     }
 
     async fn x11_request(
@@ -242,13 +285,21 @@ impl Handler for Client {
         session: &mut Session,
     ) -> Result<(), Error> {
         self.count_request_bytes(channel, protocol.len() + cookie.len())?;
-        session.channel_failure(channel)
+        reply(
+            self.login()?.has_sessions() && session::accepts_x11(protocol, cookie),
+            channel,
+            session,
+        )
     }
 
     async fn signal(&mut self, channel: ChannelId, signal: Sig, session: &mut Session) -> Result<(), Error> {
-        if let Sig::Custom(name) = signal {
+        if let Sig::Custom(name) = &signal {
             self.count_request_bytes(channel, name.len())?;
         }
-        session.channel_failure(channel)
+        reply(
+            self.login()?.has_sessions() && session::signal_name(&signal).is_some(),
+            channel,
+            session,
+        )
     }
 }

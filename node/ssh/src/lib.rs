@@ -8,7 +8,9 @@ pub mod backend;
 mod channel;
 mod config;
 mod connection;
+mod listener;
 pub mod server;
+mod session;
 pub mod tool;
 
 pub use holdfast_client::ssh::key;

@@ -21,6 +21,7 @@ use crate::backend::Cluster;
 use crate::channel::CHANNELS_MAX;
 use crate::connection::Client;
 use crate::key::KeyPair;
+use crate::session::Addresses;
 
 /// Maximum connections that have not logged in.
 const UNAUTHENTICATED_MAX: usize = 256;
@@ -128,7 +129,11 @@ impl Server {
         evicted: oneshot::Receiver<()>,
     ) -> Result<(), russh::Error> {
         let (authenticated, login) = oneshot::channel();
-        let client = Client::new(self.cluster.clone(), socket.peer_addr()?, authenticated);
+        let addresses = Addresses {
+            client: socket.peer_addr()?,
+            server: socket.local_addr()?,
+        };
+        let client = Client::new(self.cluster.clone(), addresses, authenticated);
         let session = async { start_stream(config, socket, client).await?.1.await };
         let supervise = async {
             let (login, handle) = tokio::select! {

@@ -1,7 +1,8 @@
-//! The hidden command that serves SFTP, SCP and outgoing connections on its standard streams.
+//! The hidden command that serves SFTP, SCP and sockets on its standard streams.
 //!
 //! It is an ordinary process of the workload, so it checks no path or address: the kernel applies the user's permissions.
 
+mod listen;
 mod scp;
 mod sftp;
 
@@ -17,10 +18,11 @@ pub use holdfast_client::wire::ssh::TOOL_COMMAND as COMMAND;
 
 const BUFFER_BYTES: usize = 64 << 10;
 
-/// Runs `sftp`, `scp ARGUMENTS…`, `tcp HOST PORT` or `unix PATH`.
+/// Runs `sftp`, `scp ARGUMENTS…`, `tcp HOST PORT`, `unix PATH` or `listen [PATH]`.
 pub fn main(arguments: &[OsString]) -> ExitCode {
     run(arguments).unwrap_or_else(|error| {
-        eprintln!("holdfast: {error}");
+        // One write, so that a listener's failure is one frame.
+        drop(io::stderr().write_all(format!("holdfast: {error}\n").as_bytes()));
         ExitCode::FAILURE
     })
 }
@@ -39,6 +41,8 @@ fn run(arguments: &[OsString]) -> io::Result<ExitCode> {
             relay(socket.into(), output)?;
         }
         [tool, path] if tool == "unix" => relay(UnixStream::connect(path)?.into(), output)?,
+        [tool] if tool == "listen" => listen::serve(None)?,
+        [tool, path] if tool == "listen" => listen::serve(Some(path.as_ref()))?,
         _ => return Err(io::Error::other("this command is internal; nodes start it")),
     }
     Ok(ExitCode::SUCCESS)

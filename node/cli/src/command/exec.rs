@@ -1,20 +1,24 @@
 //! `holdfast exec`, interactive sessions, and forwarding of stdin to a workload.
 
+mod agent;
+
 use std::io::{self, IsTerminal, Read};
 use std::time::Duration;
 
 use bytes::Bytes;
 use clap::Args;
+use futures_util::future::OptionFuture;
 use holdfast_client::connection::{Receiver, Sender};
 use holdfast_client::wire::cluster::Applied;
 use holdfast_client::wire::job::{Control, Frame, NOT_STARTED, Size};
 use holdfast_client::wire::lease::LeaseView;
-use holdfast_client::wire::ssh::SshRequest;
+use holdfast_client::wire::ssh::{Session, SshRequest};
 use holdfast_client::{Client, ClientError};
 use holdfast_proto::id::LeaseId;
 use reqwest::Method;
 use tokio::sync::mpsc;
 
+use self::agent::Agent;
 use super::error::CliError;
 use super::interrupt::{Interrupts, interrupted};
 use super::job::typed_command;
@@ -49,6 +53,9 @@ pub struct ExecArgs {
     /// Do not read stdin.
     #[arg(long, short)]
     no_stdin: bool,
+    /// Forward this machine's SSH agent, so that Git needs no key in the lease.
+    #[arg(long, short = 'A')]
+    forward_agent: bool,
     /// Program and arguments [default: a shell].
     #[arg(trailing_var_arg = true, value_name = "COMMAND")]
     command: Vec<String>,
@@ -155,19 +162,40 @@ fn size() -> Size {
     tty::size(io::stdin()).unwrap_or(Size { rows: 24, columns: 80 })
 }
 
+/// `agent` is the path of a forwarded agent's socket.
+fn request(args: &ExecArgs, terminal: Option<(String, Size)>, agent: Option<String>) -> Control {
+    let command = Some(args.command.clone()).filter(|words| !words.is_empty());
+    if !args.as_ssh {
+        let command = command.map_or_else(|| DEFAULT_SHELL.map(str::to_owned).into(), typed_command);
+        let prefix = agent
+            .into_iter()
+            .flat_map(|path| ["env".to_owned(), format!("{}={path}", agent::VARIABLE)]);
+        return Control::Exec {
+            command: prefix.chain(command).collect(),
+            terminal,
+        };
+    }
+    let command = command.map(|words| words.join(" "));
+    // Older nodes know only this request.
+    let Some(path) = agent else {
+        return Control::Ssh(SshRequest::Shell { command, terminal });
+    };
+    let mut session = Box::<Session>::default();
+    (session.command, session.terminal) = (command, terminal);
+    session.variables.push((agent::VARIABLE.to_owned(), path));
+    Control::Ssh(SshRequest::Session(session))
+}
+
 async fn run(lease: LeaseId, args: ExecArgs, client: &Client, console: &mut Console<'_>) -> Result<u8, CliError> {
     let is_interactive = !args.no_stdin && io::stdin().is_terminal() && io::stdout().is_terminal();
     let tty = args.tty || (!args.no_tty && is_interactive);
     let terminal = tty.then(|| ((console.env)("TERM").unwrap_or_else(|| tty::TERM.to_owned()), size()));
     let mut resized = tty::resizes().map_err(CliError::Io)?;
-    let command = Some(args.command).filter(|words| !words.is_empty());
-    let first_message = if args.as_ssh {
-        let command = command.map(|words| words.join(" "));
-        Control::Ssh(SshRequest::Shell { command, terminal })
-    } else {
-        let command = command.map_or_else(|| DEFAULT_SHELL.map(str::to_owned).into(), typed_command);
-        Control::Exec { command, terminal }
+    let (agent, socket) = match args.forward_agent {
+        true => Some(Agent::listen((lease, args.rank), client, console).await?).unzip(),
+        false => (None, None),
     };
+    let first_message = request(&args, terminal, socket);
     let connection = connect(client, lease, args.rank, first_message, |text| console.note(text)).await?;
     let (raw, (to, input)) = (tty.then(InputMode::raw), mpsc::channel(4));
     match args.no_stdin {
@@ -177,15 +205,19 @@ async fn run(lease: LeaseId, args: ExecArgs, client: &Client, console: &mut Cons
     tokio::spawn(async move {
         while resized.recv().await.is_some() && to.send(Frame::Control(Control::Resize(size()))).await.is_ok() {}
     });
-    let ended = relay(connection, input, async |frame| {
+    let relayed = relay(connection, input, async |frame| {
         match frame {
             Frame::Stdout(data) => console.print_bytes(&data)?,
             Frame::Stderr(data) => console.err.write_all(&data).map_err(CliError::Io)?,
             _ => {}
         }
         Ok(true)
-    })
-    .await;
+    });
+    let forward_agent = async {
+        OptionFuture::from(agent.map(|agent| agent.serve(client))).await;
+        std::future::pending().await
+    };
+    let ended = tokio::select! { ended = relayed => ended, never = forward_agent => never };
     drop(raw);
     if let Err(CliError::Client(_)) = ended {
         console.note(&format!(
@@ -225,6 +257,7 @@ pub(super) async fn session(
         no_tty: false,
         _stdin: true,
         no_stdin: false,
+        forward_agent: false,
         as_ssh: false,
         command,
     };

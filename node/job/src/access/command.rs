@@ -121,11 +121,16 @@ pub(super) async fn run(
     let screen = screen
         .transpose()?
         .map(|screen| drain(screen, output, Frame::Stdout, exit.clone()));
+    // With a terminal, only the helper writes there, when the command does not start.
+    let errors: fn(bytes::Bytes) -> Frame = match size {
+        Some(_) => |text| Frame::Stdout(String::from_utf8_lossy(&text).replace('\n', "\r\n").into()),
+        None => Frame::Stderr,
+    };
     let finished = async {
         tokio::join!(
             OptionFuture::from(screen),
             drain(stdout, output, Frame::Stdout, pipes_end.clone()),
-            drain(stderr, output, Frame::Stderr, pipes_end.clone()),
+            drain(stderr, output, errors, pipes_end.clone()),
         );
         exit.wait_for(Option::is_some)
             .await

@@ -1,21 +1,24 @@
-//! An SFTP server: version 3, with the OpenSSH extensions that `scp`, `sftp` and sshfs use.
+//! An SFTP server: version 3, with OpenSSH's extensions.
+
+mod extension;
+mod listing;
 
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
-use std::fs::{self, DirBuilder, File, Metadata, OpenOptions, Permissions, ReadDir};
+use std::fs::{self, DirBuilder, File, Metadata, Permissions, ReadDir};
 use std::io::{self, BufRead, ErrorKind, Write};
 use std::os::fd::AsRawFd;
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt, PermissionsExt, chown, symlink};
+use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, PermissionsExt, chown, symlink};
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
-use russh_sftp::extensions::{EXPAND_PATH, FSYNC, HARDLINK, HardlinkExtension, STATVFS};
 use russh_sftp::protocol::{
-    self, Attrs, Data, ExtendedReply, FileAttributes, Handle, Name, OpenFlags, Packet, SftpHandle, SftpString,
-    StatusCode, Version,
+    self, Attrs, Data, FileAttributes, Handle, Name, OpenFlags, Packet, SftpHandle, StatusCode, Version,
 };
-use rustix::fs::{AtFlags, CWD, OFlags, Timespec, Timestamps};
+use rustix::fs::{AtFlags, CWD, Mode, OFlags, Timespec, Timestamps};
+
+use self::listing::Names;
 
 /// As in OpenSSH.
 const PACKET_BYTES_MAX: u32 = 256 << 10;
@@ -23,7 +26,6 @@ const PACKET_BYTES_MAX: u32 = 256 << 10;
 const READ_BYTES_MAX: u32 = PACKET_BYTES_MAX - 1_024;
 /// Directory entries in one response; with the longest names they fit in a packet.
 const ENTRIES_MAX: usize = 100;
-const POSIX_RENAME: &str = "posix-rename@openssh.com";
 
 /// Open handles. The limit on open files bounds them.
 #[derive(Default)]
@@ -87,7 +89,30 @@ fn attributes(metadata: &Metadata) -> FileAttributes {
     }
 }
 
-pub(super) fn set_times(path: &Path, (accessed, modified): (i64, i64)) -> io::Result<()> {
+/// `OpenOptions` would reject combinations that clients use, such as creating a file only to lock it.
+fn open_flags(given: OpenFlags) -> OFlags {
+    let mut flags = OFlags::CLOEXEC
+        | OFlags::NOCTTY
+        | match (
+            given.contains(OpenFlags::READ),
+            given.intersects(OpenFlags::WRITE | OpenFlags::APPEND),
+        ) {
+            (true, true) => OFlags::RDWR,
+            (false, true) => OFlags::WRONLY,
+            (_, false) => OFlags::RDONLY,
+        };
+    flags.set(OFlags::APPEND, given.contains(OpenFlags::APPEND));
+    flags.set(OFlags::CREATE, given.contains(OpenFlags::CREATE));
+    flags.set(OFlags::TRUNC, given.contains(OpenFlags::TRUNCATE));
+    flags.set(OFlags::EXCL, given.contains(OpenFlags::EXCLUDE));
+    flags
+}
+
+pub(super) fn set_times(path: &Path, times: (i64, i64)) -> io::Result<()> {
+    set_times_with(path, times, AtFlags::empty())
+}
+
+fn set_times_with(path: &Path, (accessed, modified): (i64, i64), flags: AtFlags) -> io::Result<()> {
     let [last_access, last_modification] = [accessed, modified].map(|tv_sec| Timespec { tv_sec, tv_nsec: 0 });
     Ok(rustix::fs::utimensat(
         CWD,
@@ -96,7 +121,7 @@ pub(super) fn set_times(path: &Path, (accessed, modified): (i64, i64)) -> io::Re
             last_access,
             last_modification,
         },
-        AtFlags::empty(),
+        flags,
     )?)
 }
 
@@ -133,10 +158,6 @@ fn name(id: u32, path: &Path) -> Packet {
     Name { id, files }.into()
 }
 
-fn decode<T: serde::de::DeserializeOwned>(data: Vec<u8>) -> io::Result<T> {
-    russh_sftp::de::from_bytes(&mut data.into()).map_err(io::Error::other)
-}
-
 impl Server {
     fn file(&self, handle: &SftpHandle) -> io::Result<&File> {
         Ok(self.files.get(handle).ok_or(ErrorKind::InvalidInput)?)
@@ -152,14 +173,7 @@ impl Server {
         };
         Ok(match request {
             Packet::Init(_) => {
-                let extensions = [
-                    (POSIX_RENAME, "1"),
-                    (HARDLINK, "1"),
-                    (FSYNC, "1"),
-                    (EXPAND_PATH, "1"),
-                    (STATVFS, "2"),
-                ];
-                let extensions = extensions
+                let extensions = extension::ALL
                     .map(|(name, version)| (name.to_owned(), version.to_owned()))
                     .into();
                 Version {
@@ -169,16 +183,8 @@ impl Server {
                 .into()
             }
             Packet::Open(open) => {
-                // `OpenOptions` rejects truncating a file that it appends to.
-                let append = if open.pflags.contains(OpenFlags::APPEND) {
-                    OFlags::APPEND
-                } else {
-                    OFlags::empty()
-                };
-                let file = OpenOptions::from(open.pflags - OpenFlags::APPEND)
-                    .custom_flags(append.bits().cast_signed())
-                    .mode(open.attrs.permissions.unwrap_or(0o666))
-                    .open(path(&open.filename))?;
+                let mode = Mode::from_raw_mode(open.attrs.permissions.unwrap_or(0o666) & 0o7777);
+                let file = File::from(rustix::fs::open(path(&open.filename), open_flags(open.pflags), mode)?);
                 let handle = self.next_handle();
                 self.files.insert(handle.clone(), file);
                 Handle { id, handle }.into()
@@ -248,7 +254,7 @@ impl Server {
 
     fn list(&mut self, id: u32, handle: &SftpHandle) -> io::Result<Packet> {
         let entries = self.directories.get_mut(handle).ok_or(ErrorKind::InvalidInput)?;
-        let mut files = Vec::new();
+        let (mut files, [users, groups]) = (Vec::new(), ["/etc/passwd", "/etc/group"].map(Names::read));
         while files.len() < ENTRIES_MAX
             && let Some(entry) = entries.next().transpose()?
         {
@@ -256,48 +262,12 @@ impl Server {
                 Err(error) if error.kind() == ErrorKind::NotFound => continue,
                 metadata => metadata?,
             };
-            let mut file = protocol::File::new(entry.file_name().as_bytes(), attributes(&metadata));
-            if metadata.is_symlink() {
-                file.longname.replace_range(..1, "l");
-            }
-            files.push(file);
+            files.push(listing::entry(entry.file_name().as_bytes(), &metadata, &users, &groups));
         }
         Ok(if files.is_empty() {
             Packet::error(id, StatusCode::Eof)
         } else {
             Name { id, files }.into()
         })
-    }
-
-    fn extension(&self, id: u32, request: &str, data: Vec<u8>) -> io::Result<Packet> {
-        match request {
-            POSIX_RENAME => decode(data)
-                .and_then(|HardlinkExtension { oldpath, newpath }| fs::rename(path(&oldpath), path(&newpath)))?,
-            HARDLINK => decode(data)
-                .and_then(|HardlinkExtension { oldpath, newpath }| fs::hard_link(path(&oldpath), path(&newpath)))?,
-            FSYNC => self.file(&decode(data)?)?.sync_all()?,
-            EXPAND_PATH => {
-                let given: SftpString = decode(data)?;
-                let in_home = path(&given).strip_prefix("~").map(|rest| rest.as_os_str().as_bytes());
-                return Ok(name(id, &resolve(in_home.unwrap_or(&given))?));
-            }
-            STATVFS => {
-                let disk = rustix::fs::statvfs(path(&decode::<SftpString>(data)?))?;
-                let blocks = [disk.f_bsize, disk.f_frsize, disk.f_blocks, disk.f_bfree, disk.f_bavail];
-                // The protocol has two flags: read-only and nosuid.
-                let rest = [
-                    disk.f_files,
-                    disk.f_ffree,
-                    disk.f_favail,
-                    disk.f_fsid,
-                    disk.f_flag.bits() & 3,
-                    disk.f_namemax,
-                ];
-                let data = blocks.into_iter().chain(rest).flat_map(u64::to_be_bytes).collect();
-                return Ok(ExtendedReply { id, data }.into());
-            }
-            _ => return Err(ErrorKind::Unsupported.into()),
-        }
-        Ok(Packet::error(id, StatusCode::Ok))
     }
 }

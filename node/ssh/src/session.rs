@@ -1,0 +1,285 @@
+//! Serves a session channel: a shell, a command or SFTP.
+
+use std::net::SocketAddr;
+use std::ops::Range;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use holdfast_client::wire::job::{Control, Frame};
+use holdfast_client::wire::ssh::{Session, SshRequest};
+use russh::server::{Handle, Msg};
+use russh::{Channel, ChannelMsg, ChannelReadHalf, ChannelWriteHalf, Error, Sig};
+use tokio::sync::mpsc::Receiver;
+use tokio::task::JoinSet;
+
+use crate::backend::Login;
+use crate::channel::{Connection, feed, size};
+use crate::listener::{Listener, Purpose};
+
+/// `SSH_EXTENDED_DATA_STDERR`.
+const STDERR: u32 = 1;
+/// The exit code of `ssh` when the failure is not the command's.
+const FAILED: u8 = 255;
+/// The signals that RFC 4254 names.
+const STANDARD_SIGNALS: [&str; 13] = [
+    "ABRT", "ALRM", "FPE", "HUP", "ILL", "INT", "KILL", "PIPE", "QUIT", "SEGV", "TERM", "USR1", "USR2",
+];
+/// As in OpenSSH, lower numbers are left to real X servers.
+const DISPLAYS: Range<u16> = 10..42;
+/// The TCP port of display 0.
+const X11_PORT: u16 = 6_000;
+
+/// The two ends of an SSH connection.
+#[derive(Clone, Copy)]
+pub(crate) struct Addresses {
+    pub(crate) client: SocketAddr,
+    pub(crate) server: SocketAddr,
+}
+
+impl Addresses {
+    fn variables(self) -> [(String, String); 2] {
+        let [client, server] =
+            [self.client, self.server].map(|end| format!("{} {}", end.ip().to_canonical(), end.port()));
+        [
+            ("SSH_CLIENT".to_owned(), format!("{client} {}", self.server.port())),
+            ("SSH_CONNECTION".to_owned(), format!("{client} {server}")),
+        ]
+    }
+}
+
+/// Whether a client may set a variable: those of the locale, as in Debian's `sshd_config`.
+pub(crate) fn accepts_variable(name: &str) -> bool {
+    name == "LANG" || name.starts_with("LC_")
+}
+
+/// Whether a client with this version string reads `exit-signal`. These two discard it, and would report 255 or -1 where
+/// scripts expect 137 for a killed command. A client cannot be sent both: AsyncSSH disconnects.
+pub(crate) fn reads_exit_signal(version: &[u8]) -> bool {
+    !version.starts_with(b"SSH-2.0-OpenSSH") && !version.starts_with(b"SSH-2.0-paramiko")
+}
+
+/// Whether both can be words of an xauth command.
+pub(crate) fn accepts_x11(protocol: &str, cookie: &str) -> bool {
+    [protocol, cookie]
+        .iter()
+        .all(|word| !word.is_empty() && word.bytes().all(|byte| byte.is_ascii_graphic()))
+}
+
+/// Returns the name of a signal that a client may send: those that OpenSSH delivers.
+pub(crate) fn signal_name(signal: &Sig) -> Option<&'static str> {
+    match signal {
+        Sig::HUP => Some("HUP"),
+        Sig::INT => Some("INT"),
+        Sig::KILL => Some("KILL"),
+        Sig::QUIT => Some("QUIT"),
+        Sig::TERM => Some("TERM"),
+        Sig::USR1 => Some("USR1"),
+        Sig::Custom(name) if name == "USR2" => Some("USR2"),
+        _ => None,
+    }
+}
+
+/// A channel's requests, up to the one that starts it.
+#[derive(Default)]
+struct Requests {
+    session: Session,
+    is_sftp: bool,
+    wants_agent: bool,
+    /// The authentication protocol, its cookie, and the screen.
+    x11: Option<(String, String, u32)>,
+}
+
+impl Requests {
+    async fn read(from: &mut ChannelReadHalf) -> Result<Self, &'static str> {
+        let mut all = Self::default();
+        loop {
+            match from.wait().await.ok_or("the channel was closed")? {
+                ChannelMsg::RequestPty {
+                    term,
+                    col_width,
+                    row_height,
+                    terminal_modes,
+                    ..
+                } => {
+                    all.session.terminal = Some((term, size(col_width, row_height)));
+                    all.session.modes = terminal_modes
+                        .into_iter()
+                        .map(|(mode, value)| (mode as u8, value))
+                        .collect();
+                }
+                ChannelMsg::WindowChange {
+                    col_width, row_height, ..
+                } if let Some(terminal) = &mut all.session.terminal => {
+                    terminal.1 = size(col_width, row_height);
+                }
+                ChannelMsg::SetEnv {
+                    variable_name,
+                    variable_value,
+                    ..
+                } if accepts_variable(&variable_name) => {
+                    all.session.variables.push((variable_name, variable_value));
+                }
+                ChannelMsg::AgentForward { .. } => all.wants_agent = true,
+                ChannelMsg::RequestX11 {
+                    x11_authentication_protocol,
+                    x11_authentication_cookie,
+                    x11_screen_number,
+                    ..
+                } if accepts_x11(&x11_authentication_protocol, &x11_authentication_cookie) => {
+                    all.x11 = Some((
+                        x11_authentication_protocol,
+                        x11_authentication_cookie,
+                        x11_screen_number,
+                    ));
+                }
+                ChannelMsg::RequestShell { .. } => return Ok(all),
+                ChannelMsg::Exec { command, .. } => {
+                    all.session.command = Some(String::from_utf8(command).map_err(|_| "the command must be UTF-8")?);
+                    return Ok(all);
+                }
+                ChannelMsg::RequestSubsystem { name, .. } if name == "sftp" => {
+                    return Ok(Self {
+                        is_sftp: true,
+                        ..Self::default()
+                    });
+                }
+                _ => {}
+            }
+        }
+    }
+
+    /// Starts the session's listeners, and returns a message for each that failed.
+    async fn listen(&mut self, login: &Arc<dyn Login>, client: &Handle, tasks: &mut JoinSet<()>) -> Vec<String> {
+        let mut failures = Vec::new();
+        if self.wants_agent {
+            match Listener::on_path(login.clone(), None).await {
+                Ok((listener, path)) => {
+                    self.session.variables.push(("SSH_AUTH_SOCK".to_owned(), path));
+                    tasks.spawn(listener.serve(Purpose::Agent, client.clone()));
+                }
+                Err(reason) => failures.push(format!("cannot forward the agent: {reason}")),
+            }
+        }
+        if let Some((protocol, cookie, screen)) = &self.x11 {
+            match free_display(login).await {
+                Ok((listener, display)) => {
+                    self.session
+                        .variables
+                        .push(("DISPLAY".to_owned(), format!("localhost:{display}.{screen}")));
+                    self.session.x11_authority = Some(format!("unix:{display}.{screen} {protocol} {cookie}"));
+                    tasks.spawn(listener.serve(Purpose::X11, client.clone()));
+                }
+                Err(reason) => failures.push(format!("cannot forward X11: {reason}")),
+            }
+        }
+        failures
+    }
+}
+
+async fn free_display(login: &Arc<dyn Login>) -> Result<(Listener, u16), String> {
+    let mut last = String::new();
+    for display in DISPLAYS {
+        match Listener::on_port(login.clone(), X11_PORT + display).await {
+            Ok((listener, _)) => return Ok((listener, display)),
+            Err(reason) => last = reason,
+        }
+    }
+    Err(last)
+}
+
+pub(crate) async fn serve(
+    login: Arc<dyn Login>,
+    channel: Channel<Msg>,
+    client: Handle,
+    addresses: Addresses,
+    reports_signals: bool,
+) {
+    let (mut from, to) = channel.split();
+    let mut requests = match Requests::read(&mut from).await {
+        Ok(requests) => requests,
+        Err(reason) => return drop(fail(&to, reason).await),
+    };
+    let (mut notices, mut listeners) = (Vec::from_iter(login.notice()), JoinSet::new());
+    let (has_terminal, has_sessions) = (requests.session.terminal.is_some(), login.has_sessions());
+    let request = if requests.is_sftp {
+        SshRequest::Sftp
+    } else if has_sessions {
+        let failures = requests.listen(&login, &client, &mut listeners).await;
+        notices.extend(failures.into_iter().filter(|_| has_terminal));
+        requests.session.variables.extend(addresses.variables());
+        requests.session.as_sshd = true;
+        SshRequest::Session(Box::new(requests.session))
+    } else {
+        SshRequest::Shell {
+            command: requests.session.command,
+            terminal: requests.session.terminal,
+        }
+    };
+    let takes_signals = matches!(request, SshRequest::Session(_));
+    let Connection { input, output } = Connection::open(login, request);
+    let translate = |message| match message {
+        // A terminal's input has no end.
+        ChannelMsg::Eof if !has_terminal => Some(Frame::Stdin(Bytes::new())),
+        ChannelMsg::WindowChange {
+            col_width, row_height, ..
+        } => Some(Frame::Control(Control::Resize(size(col_width, row_height)))),
+        ChannelMsg::Signal { signal } if takes_signals => {
+            let request = SshRequest::Signal(signal_name(&signal)?.to_owned());
+            Some(Frame::Control(Control::Ssh(request)))
+        }
+        _ => None,
+    };
+    tokio::select! {
+        () = feed(from, &input, translate) => {}
+        _ = respond(notices, output, &to, reports_signals.then_some(&client)) => {}
+    }
+}
+
+/// Passes the output on, and then how the command ended: with `client`, by which signal.
+async fn respond(
+    notices: Vec<String>,
+    mut output: Receiver<Frame>,
+    to: &ChannelWriteHalf<Msg>,
+    client: Option<&Handle>,
+) -> Result<(), Error> {
+    for notice in notices {
+        to.extended_data_bytes(STDERR, format!("holdfast: {notice}\r\n"))
+            .await?;
+    }
+    let mut is_reported = false;
+    loop {
+        match output.recv().await {
+            Some(Frame::Stdout(data)) => to.data_bytes(data).await?,
+            Some(Frame::Stderr(data)) => to.extended_data_bytes(STDERR, data).await?,
+            Some(Frame::Control(Control::Ssh(SshRequest::Signal(name)))) if let Some(client) = client => {
+                let is_standard = STANDARD_SIGNALS.contains(&name.as_str());
+                let signal = Sig::Custom(if is_standard {
+                    name
+                } else {
+                    "SIG@openssh.com".to_owned()
+                });
+                let sent = client.exit_signal_request(to.id(), signal, false, String::new(), String::new());
+                sent.await.map_err(|()| Error::SendError)?;
+                is_reported = true;
+            }
+            Some(Frame::Control(Control::Ssh(_))) => {}
+            Some(Frame::Control(Control::Exit(code))) => return exit(to, (!is_reported).then_some(code)).await,
+            Some(Frame::Control(Control::Error(reason))) => return fail(to, &reason).await,
+            _ => return exit(to, Some(FAILED)).await,
+        }
+    }
+}
+
+async fn fail(to: &ChannelWriteHalf<Msg>, reason: &str) -> Result<(), Error> {
+    to.extended_data_bytes(STDERR, format!("holdfast: {reason}\r\n"))
+        .await?;
+    exit(to, Some(FAILED)).await
+}
+
+async fn exit(to: &ChannelWriteHalf<Msg>, code: Option<u8>) -> Result<(), Error> {
+    if let Some(code) = code {
+        to.exit_status(code.into()).await?;
+    }
+    to.eof().await?;
+    to.close().await
+}
