@@ -9,7 +9,7 @@ use holdfast_api::backend::MetricSource;
 use holdfast_base::identity::data_dir::write_durably;
 use holdfast_control::context::Shared;
 use holdfast_executor::assignment::RunKey;
-use holdfast_executor::enter::OwnPorts;
+use holdfast_executor::enter::{OwnPorts, SOCKETS_DIR};
 use holdfast_gateway::link::Domain;
 use holdfast_gateway::{Gateway, Parts};
 use holdfast_net::Class;
@@ -50,7 +50,15 @@ pub(super) fn start(setup: &NodeSetup, shared: &Shared, network: &Network, tls: 
                 epoch: fence.epoch,
                 attempt: fence.attempt,
             };
-            ports.connect(&runs.join(format!("lease-{run}")), port)
+            let directory = runs.join(format!("lease-{run}"));
+            ports.connect(&directory, port).map_err(|error| {
+                // A template's supervisor creates this file when the template fails.
+                let marker = directory.join(SOCKETS_DIR).join(format!("{port}.failed"));
+                match marker.symlink_metadata() {
+                    Ok(_) => io::ErrorKind::ConnectionAborted.into(),
+                    Err(_) => error,
+                }
+            })
         }),
         spool: setup.data_dir.root().to_owned(),
     });
