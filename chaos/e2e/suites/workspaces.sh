@@ -2,11 +2,11 @@
 # Workspaces, volumes, SSH and links, against a real Debian image, OpenSSH, rsync, JupyterLab in Chromium and an S3 server. Needs root.
 
 need_apt iproute2 nftables runc slirp4netns skopeo umoci busybox-static python3 python3-pip python3-venv dpkg-dev
-need_apt openssh-client openssl rsync curl chromium fonts-wqy-microhei libfaketime apache2-utils tmux
+need_apt openssh-client openssl rsync curl chromium fonts-wqy-microhei libfaketime apache2-utils tmux git xauth
 need_programs docker-registry
 need_conda weed seaweedfs
 need_conda code-server code-server
-need_venv workspaces pytest==9.2.0 playwright==1.66.1 boto3
+need_venv workspaces pytest==9.2.0 playwright==1.66.1 boto3 asyncssh
 need_debian workspace sudo,python3-venv,git,rsync,acl,attr,libcap2-bin,procps
 need_console_packages
 CODE_SERVER_BIN=$(dirname "$(command -v code-server)")

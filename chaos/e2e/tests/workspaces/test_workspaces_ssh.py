@@ -1,5 +1,6 @@
 """OpenSSH's clients and rsync reach leases and workspaces whose images have no SSH server."""
 
+import asyncio
 import fcntl
 import json
 import os
@@ -11,8 +12,10 @@ import socket
 import struct
 import subprocess
 import termios
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 
+import asyncssh
 import pytest
 
 from cluster import HOST, TIMEOUT, Cluster, wait
@@ -75,6 +78,18 @@ class User(Tenant):
 
     def keygen(self, name, *flags):
         call("ssh-keygen", "-q", "-N", "", "-f", self.project / name, *(flags or ["-t", "ed25519"]))
+
+    def library(self, script):
+        """Runs a coroutine function with an AsyncSSH connection to `box`."""
+        self.keygen("library")
+        self.ok("ssh-key", "create", "library.pub")
+        options = {"username": f"box+{self.name}", "client_keys": [self.project / "library"], "known_hosts": None}
+
+        async def connected(port):
+            async with asyncio.timeout(TIMEOUT), asyncssh.connect(HOST, port, config=None, **options) as connection:
+                await script(connection)
+
+        asyncio.run(connected(port_of(self.cluster.nodes[0])))
 
     def plain(self, node, login, key, command="true", code=0):
         """Logs in at one node with no configuration but the published host key."""
@@ -157,6 +172,166 @@ def test_tmux_outlives_its_terminal_and_unix_sockets_are_forwarded(user, pair):
         assert tunnel.stdout.readline() == b"up\n"
         with socket.create_connection((HOST, port), TIMEOUT) as client:
             assert client.makefile().read() == "hi"
+
+
+@pytest.fixture(params=["image", "sandbox", "process"])
+def box(request, user, pair, debian):
+    """A user whose lease is of each kind."""
+    pair.ok("tenant", "set", user.name, f"--trusted={str(request.param == 'process').lower()}")
+    user.open(*(["--image", debian] if request.param == "image" else []), *ON_WORKER)
+    return user
+
+
+def test_a_session_has_sshds_variables_terminal_and_signals(box):
+    assert box.sh("ssh -tt box 'sleep 1; echo hi'").stdout == b"hi\r\n"
+    assert box.sh("ssh box 'echo x >/dev/stderr; cat /dev/stdin'", b"in").stdout == b"in"
+    assert box.sh("ssh box 'kill -KILL $$'", code=137).stdout == b""
+    assert box.ok("exec", "-t", "box", "stty", "size") == "24 80\r\n"
+    assert [box.cli("exec", "box", program).returncode for program in ("absent", "/etc/passwd")] == [127, 126]
+
+    async def script(connection):
+        variables = {"LC_PAPER": (odd := "it's $HOME\n`x`"), "OTHER": "1"}
+        done = await connection.run('printf %s "$LC_PAPER|$OTHER|$SSH_TTY|$SSH_CONNECTION|$SSH_CLIENT"', env=variables)
+        ours, theirs = connection.get_extra_info("sockname")[1], connection.get_extra_info("peername")[1]
+        assert done.stdout == f"{odd}|||{HOST} {ours} {HOST} {theirs}|{HOST} {ours} {theirs}"
+        modes = {asyncssh.PTY_ECHO: 0, asyncssh.PTY_VERASE: 8, asyncssh.PTY_VINTR: 255, asyncssh.PTY_IUTF8: 1}
+        command = 'stty -a; test "$(tty)" = "$SSH_TTY" && test -O "$SSH_TTY" && echo $TERM >/dev/tty'
+        done = await connection.run(command, term_type="vt100", term_size=(99, 33), term_modes=modes, check=True)
+        for setting in ("rows 33; columns 99", "erase = ^H", "intr = <undef>", " -echo ", "vt100"):
+            assert setting in done.stdout
+        assert "iutf8" in done.stdout.split()
+        # The signal reaches the whole group, also after the end of input and before the command has started.
+        process = await connection.create_process("sleep 600; true", stdin=asyncssh.DEVNULL)
+        process.terminate()
+        assert (await process.wait()).returncode == -signal.SIGTERM
+        process = await connection.create_process("trap 'exit 5' USR2; echo up; sleep 600 & wait")
+        await process.stdout.readline()
+        process.send_signal("USR2")
+        assert (await process.wait()).returncode == 5
+        assert (await connection.run("kill -SEGV $$")).exit_signal[0] == "SEGV"
+        assert (await connection.run("exit 139")).exit_signal is None
+
+    box.library(script)
+    with box.session("box", "echo $$; exec sleep 600") as dropped:
+        pid = int(dropped.stdout.readline())
+    box.remote(f"sleep 1; kill {pid}")
+
+
+def test_the_agent_is_forwarded_for_one_session(box):
+    box.keygen("key", "-t", "ed25519", "-C", "for-git")
+    # A request for the agent's keys, as the image has no ssh-add.
+    (box.project / "ask.py").write_text(
+        "import os, socket; path = os.environ['SSH_AUTH_SOCK']; found = os.stat(path)\n"
+        "assert (found.st_mode & 0o777, found.st_uid) == (0o600, os.getuid())\n"
+        "for _ in range(3):\n"
+        "    (s := socket.socket(socket.AF_UNIX)).connect(path); s.send(bytes([0, 0, 0, 1, 11]))\n"
+        "    assert s.recv(999).endswith(b'for-git')\n"
+        "print(path)"
+    )
+    for client in (["ssh", "-F", "config"], box.argv("ssh"), box.argv("exec")):
+        argv = ["ssh-agent", "sh", "-c", 'ssh-add -q key && "$@" -A box /usr/bin/python3 <ask.py', "sh", *client]
+        path = subprocess.check_output(argv, cwd=box.project, env=box.env, timeout=TIMEOUT, text=True).strip()
+        wait(lambda path=path: box.remote(f"test -e $(dirname {path}) || echo gone"), "the socket's removal")
+    assert box.remote("echo ${SSH_AUTH_SOCK-none}") == "none\n"
+
+
+def test_git_clones_through_the_agent_and_sockets_and_x11_are_forwarded(user, pair):
+    user.open(*ON_WORKER)
+    user.keygen("key")
+    user.ok("ssh-key", "create", "key.pub")
+    # The lease is also the Git server, reached through a remote forward.
+    clone = f"""git init -q origin; git -C origin -c user.name=a -c user.email=a@b commit -q --allow-empty -m first
+        export GIT_SSH_COMMAND='ssh -oStrictHostKeyChecking=no'
+        git clone -q ssh://box+{user.name}@127.0.0.1:2222/workspace/origin copy
+        git -C copy log --format=%s"""
+    forward = f"-R2222:{HOST}:{port_of(pair.nodes[0])}"
+    done = user.sh(f"ssh-agent sh -c 'ssh-add -q key; ssh -AF config {forward} box sh -e'", clone.encode())
+    assert done.stdout == b"first\n"
+    # The remote socket leads to the local agent, and can be forwarded again once it is gone.
+    listed = "ssh -F config -oExitOnForwardFailure=yes -R $1:$SSH_AUTH_SOCK box SSH_AUTH_SOCK=$1 ssh-add -l"
+    for _ in range(2):
+        assert b"ED25519" in user.sh(f"ssh-agent sh -c 'ssh-add -q key; {listed}' sh /tmp/forwarded").stdout
+        wait(lambda: user.remote("test -e /tmp/forwarded || echo gone"), "the socket's removal")
+    user.sh(f"ssh-agent sh -c '{listed}' sh /holdfast/denied", code=255)
+    # ssh passes a connection on only if it presents the cookie.
+    client = """import os, socket, struct, subprocess
+cookie = bytes.fromhex(subprocess.getoutput('xauth list $DISPLAY').split()[-1])
+s = socket.create_connection(('127.0.0.1', 6000 + int(float(os.environ['DISPLAY'].split(':')[1]))))
+s.sendall(struct.pack('<cxHHHHxx20s', b'l', 11, 0, 18, 16, b'MIT-MAGIC-COOKIE-1') + cookie); print(s.recv(9))"""
+    with socket.create_server((HOST, 0)) as server, ThreadPoolExecutor() as threads:
+        server.settimeout(TIMEOUT)
+        command = f"DISPLAY={HOST}:{server.getsockname()[1] - 6000} ssh -Y box /usr/bin/python3"
+        done = threads.submit(user.sh, command, client.encode())
+        with server.accept()[0] as display:
+            assert b"MIT-MAGIC-COOKIE-1" in display.recv(99)
+            display.send(b"screen")
+            assert done.result().stdout == b"b'screen'\n"
+
+
+def test_sftp_has_opensshs_flags_and_extensions(user, debian):
+    user.open("--image", debian)
+    (user.project / "big").write_bytes(data := os.urandom(3 << 20))
+    batch = "put big\ncp big copy\nln -s big link\nchown -h 1 link\nls -l\nget copy"
+    listed = user.sh("sftp -b - box", batch.encode()).stdout.decode()
+    assert re.search(r"lrwxrwxrwx .* daemon +root .* link\n", listed), listed
+    assert (user.project / "copy").read_bytes() == data
+    assert user.sh("ssh box 'echo hi >/bin/note'; scp box:~bin/note .; cat note").stdout == b"hi\n"
+
+    async def script(connection):
+        async with connection.start_sftp_client() as sftp:
+            async with await sftp.open("lock", asyncssh.FXF_READ | asyncssh.FXF_CREAT) as lock:
+                assert (await lock.statvfs()).namemax == 255
+            listed = {entry.filename: entry.longname for entry in await sftp.readdir()}
+            assert re.fullmatch(r"lrwxrwxrwx +1 daemon +root +3 .* link", listed["link"])
+            with pytest.raises(asyncssh.SFTPError):
+                await sftp.open("lock", asyncssh.FXF_READ | asyncssh.FXF_CREAT | asyncssh.FXF_EXCL)
+
+    user.library(script)
+
+
+def test_installing_an_entry_changes_no_other_host(user):
+    user.open()
+    user.env["HOLDFAST_CONFIG"] = f"{user.env['HOME']}/.config/holdfast"
+    user.env["HOME"] = str(home := user.project / "home")
+    config, included = home / ".ssh/config", user.project / "included"
+    included.write_text("Host *\n  ProxyJump bastion\n")
+    defaults = b"Host *\n  User me\n  PubkeyAuthentication no\n  HostKeyAlgorithms rsa-sha2-512\n"
+
+    def settings(file):
+        return [user.sh(f"command ssh -GF {file} {host}").stdout for host in ("other", "work")]
+
+    user.ok("ssh-config", "box", "--install")
+    assert config.stat().st_mode & 0o777 == 0o600
+    config.unlink()
+    config.symlink_to(target := user.project / "dotfile")
+    for own in (
+        defaults,
+        b"User me\nPort 2200\nHost work\n  HostName work.test",
+        f"Include {included}\nMatch all\n  User me\n".encode(),
+        b"\xef\xbb\xbf# \xd6\xd0\r\n" + defaults.replace(b"\n", b"\r\n"),
+    ):
+        (user.project / "before").write_bytes(own.removeprefix(b"\xef\xbb\xbf"))
+        target.write_bytes(own)
+        target.chmod(0o400)
+        user.ok("ssh-config", "box", "--install")
+        once = target.read_bytes()
+        user.ok("ssh-config", "box", "--install")
+        assert (target.read_bytes(), target.stat().st_mode & 0o777, config.is_symlink()) == (once, 0o400, True)
+        assert settings(config) == settings("before")
+        user.sh(f"command ssh -F {config} box true")
+    for own, is_warned in ((defaults, True), (b"Host work\n  User me\n", False)):
+        target.write_bytes(own)
+        assert (b"--install" in user.cli("ssh-config", "box").stderr) == is_warned
+
+
+def test_a_keys_comment_may_have_any_encoding(user):
+    for encoding, comment in [("gbk", "张三@电脑"), ("cp1252", "José")]:
+        user.keygen(encoding)
+        key = (user.project / f"{encoding}.pub").read_text().split()[:2]
+        (user.project / f"{encoding}.pub").write_text(" ".join([*key, comment]), encoding)
+        user.ok("ssh-key", "create", f"{encoding}.pub")
+        assert key[1] in user.ok("--json", "ssh-key", "list")
+        user.ok("ssh-key", "delete", f"{encoding}.pub")
 
 
 def listing(root):
