@@ -2,7 +2,7 @@
 # Workspaces, volumes, SSH and links, against a real Debian image, OpenSSH, rsync, JupyterLab in Chromium and an S3 server. Needs root.
 
 need_apt iproute2 nftables runc slirp4netns skopeo umoci busybox-static python3 python3-pip python3-venv dpkg-dev
-need_apt openssh-client openssl rsync curl chromium fonts-wqy-microhei libfaketime apache2-utils tmux git xauth
+need_apt openssh-client openssl rsync curl chromium fonts-wqy-microhei libfaketime apache2-utils tmux screen dtach zsh git xauth
 need_programs docker-registry
 need_conda weed seaweedfs
 need_conda code-server code-server
