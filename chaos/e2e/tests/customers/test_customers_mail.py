@@ -71,7 +71,7 @@ def test_a_job_reports_its_end_on_request(shop, smtp, language, failed, code):
 
 @pytest.mark.parametrize(
     ("language", "action", "subject", "cause"),
-    [("en", "restart", "Workspace dev was restarted", "node n0 rebooted"), ("zh", "stop", "dev 已停止", "节点 n0 重启")],
+    [("en", "restart", "dev was restarted", "node n0 rebooted"), ("zh", "stop", "dev 已停止", "节点 n0 重启")],
 )
 def test_an_owner_learns_that_a_workspace_lost_its_processes(shop, smtp, language, action, subject, cause):
     cluster, tenant = shop.cluster, f"reboot-{language}"
