@@ -202,7 +202,7 @@ impl Plan {
         rules.insert(0, json!({ "allow": false, "access": "rwm" }));
         config["linux"] = json!({
             "namespaces": namespaces, "devices": devices, "resources": { "devices": rules },
-            "maskedPaths": MASKED, "readonlyPaths": READ_ONLY, "seccomp": self.ids.map(|_| seccomp::profile(self.image.is_some())),
+            "maskedPaths": MASKED, "readonlyPaths": READ_ONLY, "seccomp": self.ids.map(|_| seccomp::profile(self.image.is_some(), self.file_bytes_max)),
             "uidMappings": mappings, "gidMappings": mappings,
         });
         // Hooks adapt an image to the driver; the host's own files need none.
@@ -252,8 +252,10 @@ impl Plan {
         let ambient = Vec::from_iter((self.user.uid != 0 && self.image.is_none()).then_some(PTRACE));
         let effective = if self.user.uid == 0 { capabilities } else { &ambient };
         let groups: Vec<_> = self.user.groups.iter().chain(&self.devices.additional_gids).collect();
+        // A sandbox's seccomp filter bounds allocations instead, which allows large sparse files.
         let file_size = self
             .file_bytes_max
+            .filter(|_| self.ids.is_none() && !self.saves_layer)
             .map(|bytes| json!({ "type": "RLIMIT_FSIZE", "soft": bytes, "hard": bytes }));
         json!({
             "ociVersion": "1.0.2",

@@ -73,7 +73,7 @@ impl JobContext {
     }
 }
 
-/// The largest file that a container may create. `fallocate` could otherwise fill the disk between two polls.
+/// The most space that a container may allocate at once. `fallocate` could otherwise fill the disk between two polls.
 pub(crate) fn file_bytes_max(context: &JobContext) -> u64 {
     let disk = Disk::of(context);
     let available = disk.free.saturating_add(EVICTABLE.load(Ordering::Relaxed));

@@ -4,7 +4,7 @@
 //! and the deadline then work as for a plain process. All mounts are in the guard's mount namespace, and vanish with it.
 
 mod driver_files;
-mod home;
+mod etc;
 mod mounts;
 mod network;
 pub(super) mod process_network;
@@ -88,17 +88,17 @@ fn prepare(container: &Container, spec: &Spec, run_dir: &Path, group: &Group) ->
     enter_bundle(run_dir).map_err(step("mount the bundle"))?;
     network::enter(container.slirp.as_deref(), &extras).map_err(step("set up the network"))?;
     let (image, upper) = (ImageSetup::of(&config)?, run_dir.join(LAYER_DIR).join(UPPER_DIR));
+    let root = extras.ids.map(|ids| ids.root);
     if image.has_saved_layer {
-        let reverted = driver_files::revert(&upper, extras.ids.map(|ids| ids.root));
+        let reverted = driver_files::revert(&upper, root);
         reverted
             .map_err(step("remove an earlier driver's files"))
             .unwrap_or_else(warn);
     }
     mounts::root(container.image.as_deref(), run_dir, &extras, &image.overlays).map_err(step("mount the image"))?;
     if let Some((home, uid)) = image.home.as_ref().zip(config["process"]["user"]["uid"].as_u64()) {
-        home::set(uid as u32, home)
-            .map_err(step("set the home in /etc/passwd"))
-            .unwrap_or_else(warn);
+        let edited = etc::set_home(uid as u32, home).and_then(|()| etc::link_mtab(root));
+        edited.map_err(step("edit /etc")).unwrap_or_else(warn);
     }
     if let Some(ids) = extras.ids {
         mounts::stage(&mut config, run_dir, ids).map_err(step("mount"))?;

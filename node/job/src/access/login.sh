@@ -2,6 +2,7 @@
 # Starts the user's shell as sshd would. Arguments: the command line, or an empty one; then the words that start the SSH tool.
 # Its variables have a prefix, so that it changes none of the workload's.
 cd 2>/dev/null || :
+unset OLDPWD
 hf_command=$1 hf_uid=$(id -u 2>/dev/null) hf_shell=
 shift
 [ -r /etc/passwd ] && while IFS=: read -r hf_name _ hf_id _ _ _ hf_listed; do
@@ -26,10 +27,8 @@ case $hf_command in
 esac
 
 # A login shell reads ~/.bashrc only through a profile.
-hf_profile=
-for hf_name in .bash_profile .bash_login .profile; do [ ! -f "$hf_name" ] || hf_profile=yes; done
-[ "${SHELL##*/}" = bash ] || hf_profile=yes
-[ -s /etc/profile.d/00-holdfast.sh ] && [ "$hf_profile" ] || case ${SHELL##*/} in
+hf_profile() { [ "${SHELL##*/}" != bash ] || [ -f .bash_profile ] || [ -f .bash_login ] || [ -f .profile ]; }
+{ [ -s /etc/profile.d/00-holdfast.sh ] && hf_profile; } || case ${SHELL##*/} in
 # Start a second shell after the profile, which may have reset PATH.
 sh | ash | bash | dash | ksh | zsh)
     # shellcheck disable=SC2016 # The login shell expands it.

@@ -9,7 +9,7 @@ use nix::libc::{self, ENOSYS, EPERM};
 use serde_json::{Value, json};
 
 const FILES: &str = "access cachestat chdir chmod chroot close close_range copy_file_range creat dup dup2 dup3 \
-    faccessat faccessat2 fadvise64 fallocate fanotify_mark fchdir fchmod fchmodat fchmodat2 fcntl fdatasync \
+    faccessat faccessat2 fadvise64 fanotify_mark fchdir fchmod fchmodat fchmodat2 fcntl fdatasync \
     flock fstat fstatfs fsync ftruncate futimesat getcwd getdents getdents64 inotify_add_watch inotify_init inotify_init1 \
     inotify_rm_watch ioctl link linkat listmount lseek lstat mkdir mkdirat mknod mknodat name_to_handle_at newfstatat \
     open openat openat2 readahead readlink readlinkat rename renameat renameat2 rmdir stat statfs statmount statx symlink \
@@ -97,8 +97,20 @@ fn chown_rules((name, uid): (&str, u32)) -> impl Iterator<Item = Value> {
         .chain(large.map(move |id| json!({ "names": [name], "action": "SCMP_ACT_ERRNO", "errnoRet": 0, "args": [id] })))
 }
 
+/// Bounds what one call allocates. A limit on the size of files would also forbid sparse ones.
+fn fallocate_rules(bytes_max: u64) -> [Value; 3] {
+    let length = |op: &str| json!({ "index": 3, "op": op, "value": bytes_max });
+    let punch = libc::FALLOC_FL_PUNCH_HOLE.cast_unsigned();
+    let large = |mode: u32| [masked(1, (punch, mode)), length("SCMP_CMP_GT")];
+    [
+        json!({ "names": ["fallocate"], "action": "SCMP_ACT_ALLOW", "args": [length("SCMP_CMP_LE")] }),
+        json!({ "names": ["fallocate"], "action": "SCMP_ACT_ALLOW", "args": large(punch) }),
+        json!({ "names": ["fallocate"], "action": "SCMP_ACT_ERRNO", "errnoRet": libc::ENOSPC, "args": large(0) }),
+    ]
+}
+
 /// Without an image, the workload is not root, and its own uid is a large one.
-pub(super) fn profile(has_image: bool) -> Value {
+pub(super) fn profile(has_image: bool, allocation_bytes_max: Option<u64>) -> Value {
     let groups = [
         FILES, IO, SOCKETS, MEMORY, PROCESSES, SCHEDULING, USERS, SIGNALS, IPC, SYSTEM, GPU,
     ];
@@ -111,6 +123,9 @@ pub(super) fn profile(has_image: bool) -> Value {
     ];
     rules.extend(FAMILIES.map(|family| allow_if("socket", u32::MAX, family.cast_unsigned())));
     rules.extend(PERSONALITIES.map(|persona| allow_if("personality", u32::MAX, persona)));
+    rules.extend(fallocate_rules(
+        allocation_bytes_max.unwrap_or(i64::MAX.cast_unsigned()),
+    ));
     match has_image {
         true => rules.extend(CHOWN.into_iter().flat_map(chown_rules)),
         false => rules.push(json!({ "names": CHOWN.map(|(name, _)| name), "action": "SCMP_ACT_ALLOW" })),

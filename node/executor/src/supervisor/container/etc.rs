@@ -1,11 +1,12 @@
-//! Makes a container's `/etc/passwd` agree with `HOME`. OpenSSH, `sudo -i` and Java read only the former.
+//! Edits the `/etc` of a container's mounted image.
 
 use std::fs::File;
 use std::io::{self, Read};
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::FileExt;
+use std::path::PathBuf;
 
-use holdfast_base::tree::Dir;
+use holdfast_base::tree::{Dir, Entry, Kind};
 
 use crate::supervisor::setup::ROOT_MOUNT;
 
@@ -14,8 +15,27 @@ const PASSWD_BYTES_MAX: u64 = 4 << 20;
 const UID_FIELD: usize = 2;
 const HOME_FIELD: usize = 5;
 
-/// Edits the file in the container's mounted root. A bind mount would break `useradd`, which renames over it.
-pub(super) fn set(uid: u32, home: &str) -> io::Result<()> {
+/// Adds the symlink to the mount table that `mount` and older libraries read, as Docker does.
+pub(super) fn link_mtab(owner: Option<u32>) -> io::Result<()> {
+    let (root, path) = (Dir::open(ROOT_MOUNT.as_ref(), owner)?, PathBuf::from("etc/mtab"));
+    if root.has(&path) || root.descend("etc".as_ref()).is_err() {
+        return Ok(());
+    }
+    let (mode, modified_s, kind) = (0o777, 0, Kind::Link("/proc/mounts".into()));
+    root.write(
+        &Entry {
+            path,
+            mode,
+            modified_s,
+            kind,
+        },
+        &mut io::empty(),
+    )
+}
+
+/// Makes `/etc/passwd` agree with `HOME`, because OpenSSH, `sudo -i` and Java read only the former. A bind mount would
+/// break `useradd`, which renames over it.
+pub(super) fn set_home(uid: u32, home: &str) -> io::Result<()> {
     let Ok(file) = Dir::open(ROOT_MOUNT.as_ref(), None)?.read_through_links("etc/passwd".as_ref()) else {
         return Ok(());
     };
