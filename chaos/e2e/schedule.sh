@@ -33,6 +33,7 @@ nightly downloads data/test_downloads.py
 nightly gpus gpus/test_gpu_*.py
 nightly fleet gpus/test_fleet.py
 nightly workspaces workspaces/test_workspaces{,_*}.py
+nightly parity parity/test_*.py
 nightly resilience resilience/test_*.py
 nightly pytorch training/test_{pytorch,training_*,saves,all_reduce}.py
 nightly recipes training/test_{science,finetune}.py

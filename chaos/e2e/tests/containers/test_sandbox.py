@@ -110,7 +110,7 @@ def test_a_sandbox_is_root_only_inside_and_has_only_its_own_gpus(tenant, rental,
     uid, ids, *rest = tenant.run(script, *flags, gpus="2xh100").splitlines()
     devices = "2 No such device or address 6 Operation not permitted"
     privileges, root = ("0", "writable") if with_image else ("1", "read-only")
-    status = f"{0xA80425FB if with_image else 0:016x} 00000000a80425fb {privileges} 2"
+    status = f"{0xA80C25FB if with_image else 0x80000:016x} 00000000a80c25fb {privileges} 2"
     assert rest == [status, "no-namespace", root, "reopened", "0", "4096", "2", devices, "yes"]
     (own,) = map(int, tenant.run("id -u; ls -A /tmp").split())
     assert own >= 1_900_000_000 and int(uid) == (0 if with_image else own)

@@ -76,7 +76,9 @@ def test_a_drained_node_can_be_powered_off(tenant):
 def test_a_stale_writer_cannot_replace_newer_files():
     with lab() as network, network.cluster(*(network.machine() for _ in range(3))) as cluster:
         wait(lambda: all(node["voter"] for node in cluster.view().values()), "three voters")
-        (dev := Workspace(Tenant(cluster, "stranger"))).do("create", "1xh100", "--prefer=zone:c=1000", "--failover-after=0")
+        (dev := Workspace(Tenant(cluster, "stranger"))).do(
+            "create", "1xh100", "--prefer=zone:c=1000", "--failover-after=0"
+        )
         dev.sh("echo first >note")
         dev.saved()
         dev.sh("echo stale >note")

@@ -86,7 +86,8 @@ def test_its_owner_can_have_it_stop_with_its_node(tenant):
 def test_a_start_says_when_the_funds_end_it(tenant):
     tenant.cluster.ok("credit", "add", tenant.name, 5, "--reference", f"{tenant.name}-first")
     tenant.cluster.ok("credit", "limit", tenant.name, "prepaid")
-    assert "when the funds or the budget run out" in (dev := Workspace(tenant)).do("create", "1xh100")
+    dev = Workspace(tenant)
+    assert "when the funds or the budget run out" in dev.do("create", "1xh100")
     tenant.cluster.ok("credit", "charge", tenant.name, 5, "--reference", f"{tenant.name}-charge")
     dev.reaches("stopped")
     tenant.cluster.ok("credit", "add", tenant.name, 50, "--reference", f"{tenant.name}-second")
