@@ -350,10 +350,10 @@ impl Supervisor {
         for report in reports {
             match report {
                 FromGuard::Starting => self.ready(),
+                FromGuard::MainExists => self.hold_idle_command(),
                 FromGuard::Started => {
                     self.started_boot_ms = Some(now);
                     self.lifecycle.launched();
-                    self.hold_idle_command();
                     self.ready();
                 }
                 FromGuard::LaunchFailed { errno } => {

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use holdfast_client::wire::ssh::SshRequest;
 use russh::keys::HashAlg;
 use russh::server::{Auth, ChannelOpenHandle, Handle, Handler, Msg, PublicKeyOffer, Session, VerifiedPublicKey};
-use russh::{Channel, ChannelId, Error, Pty, Sig};
+use russh::{Channel, ChannelId, ChannelMsg, Error, Pty, Sig};
 use tokio::sync::oneshot;
 use tokio::task::{AbortHandle, JoinSet};
 
@@ -14,7 +14,7 @@ use crate::backend::{Cluster, Login};
 use crate::channel::{self, Connection};
 use crate::key::text_of;
 use crate::listener::{Listener, Purpose};
-use crate::session::{self, Addresses};
+use crate::session::{self, Addresses, Variables};
 
 /// Maximum remote forwards per connection.
 const LISTENERS_MAX: usize = 16;
@@ -31,6 +31,15 @@ enum Forward {
     Socket(String),
 }
 
+/// A session channel.
+struct Opened {
+    task: AbortHandle,
+    /// The total size of its requests so far.
+    request_bytes: usize,
+    /// Without their values, which the task keeps.
+    variables: Variables,
+}
+
 pub(crate) struct Client {
     cluster: Arc<dyn Cluster>,
     addresses: Addresses,
@@ -39,8 +48,7 @@ pub(crate) struct Client {
     login: Option<Arc<dyn Login>>,
     /// One for each channel and listener. They end with the connection.
     tasks: JoinSet<()>,
-    /// Each session's task, and the total bytes of its requests so far.
-    sessions: BTreeMap<ChannelId, (AbortHandle, usize)>,
+    sessions: BTreeMap<ChannelId, Opened>,
     listeners: BTreeMap<Forward, AbortHandle>,
 }
 
@@ -69,7 +77,10 @@ impl Client {
     }
 
     fn count_request_bytes(&mut self, channel: ChannelId, bytes: usize) -> Result<(), Error> {
-        let Some((_, total)) = self.sessions.get_mut(&channel) else {
+        let Some(Opened {
+            request_bytes: total, ..
+        }) = self.sessions.get_mut(&channel)
+        else {
             return Ok(());
         };
         *total += bytes;
@@ -133,16 +144,17 @@ impl Handler for Client {
         reply: ChannelOpenHandle,
         session: &mut Session,
     ) -> Result<(), Error> {
-        let (id, reports_signals) = (channel.id(), session::reads_exit_signal(session.remote_sshid()));
-        let task = self.spawn(session::serve(
-            self.login()?,
-            channel,
-            session.handle(),
-            self.addresses,
-            reports_signals,
-        ));
-        self.sessions.retain(|_, (task, _)| !task.is_finished());
-        self.sessions.insert(id, (task, 0));
+        let id = channel.id();
+        let task = self.spawn(session::serve(self.login()?, channel, session.handle(), self.addresses));
+        self.sessions.retain(|_, opened| !opened.task.is_finished());
+        self.sessions.insert(
+            id,
+            Opened {
+                task,
+                request_bytes: 0,
+                variables: Variables::default(),
+            },
+        );
         reply.accept().await;
         Ok(())
     }
@@ -221,7 +233,7 @@ impl Handler for Client {
 
     async fn channel_close(&mut self, channel: ChannelId, _: &mut Session) -> Result<(), Error> {
         // Abort the task, which would otherwise see the close only after the command has read all earlier input.
-        if let Some((task, _)) = self.sessions.remove(&channel) {
+        if let Some(Opened { task, .. }) = self.sessions.remove(&channel) {
             task.abort();
         }
         Ok(())
@@ -267,12 +279,10 @@ impl Handler for Client {
         value: &str,
         session: &mut Session,
     ) -> Result<(), Error> {
-        self.count_request_bytes(channel, name.len() + value.len())?;
-        reply(
-            self.login()?.has_sessions() && session::accepts_variable(name),
-            channel,
-            session,
-        )
+        self.count_request_bytes(channel, size_of::<ChannelMsg>() + name.len() + value.len())?;
+        let opened = self.sessions.get_mut(&channel);
+        let is_set = opened.is_some_and(|opened| opened.variables.set(name, ""));
+        reply(self.login()?.has_sessions() && is_set, channel, session)
     }
 
     async fn x11_request(

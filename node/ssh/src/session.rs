@@ -1,8 +1,9 @@
 //! Serves a session channel: a shell, a command or SFTP.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::ops::Range;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 use holdfast_client::wire::job::{Control, Frame};
@@ -20,10 +21,8 @@ use crate::listener::{Listener, Purpose};
 const STDERR: u32 = 1;
 /// The exit code of `ssh` when the failure is not the command's.
 const FAILED: u8 = 255;
-/// The signals that RFC 4254 names.
-const STANDARD_SIGNALS: [&str; 13] = [
-    "ABRT", "ALRM", "FPE", "HUP", "ILL", "INT", "KILL", "PIPE", "QUIT", "SEGV", "TERM", "USR1", "USR2",
-];
+/// Maximum variables that a client sets on one channel, as in sshd.
+const VARIABLES_MAX: usize = 128;
 /// As in OpenSSH, lower numbers are left to real X servers.
 const DISPLAYS: Range<u16> = 10..42;
 /// The TCP port of display 0.
@@ -47,15 +46,20 @@ impl Addresses {
     }
 }
 
-/// Whether a client may set a variable: those of the locale, as in Debian's `sshd_config`.
-pub(crate) fn accepts_variable(name: &str) -> bool {
-    name == "LANG" || name.starts_with("LC_")
-}
+/// The variables that a client has set on a channel.
+#[derive(Default)]
+pub(crate) struct Variables(BTreeMap<String, String>);
 
-/// Whether a client with this version string reads `exit-signal`. These two discard it, and would report 255 or -1 where
-/// scripts expect 137 for a killed command. A client cannot be sent both: AsyncSSH disconnects.
-pub(crate) fn reads_exit_signal(version: &[u8]) -> bool {
-    !version.starts_with(b"SSH-2.0-OpenSSH") && !version.starts_with(b"SSH-2.0-paramiko")
+impl Variables {
+    /// Returns whether it is accepted. Only those of the locale are, as in Debian's `sshd_config`.
+    pub(crate) fn set(&mut self, name: &str, value: &str) -> bool {
+        let has_room = self.0.len() < VARIABLES_MAX || self.0.contains_key(name);
+        let is_accepted = has_room && (name == "LANG" || name.starts_with("LC_"));
+        if is_accepted {
+            self.0.insert(name.to_owned(), value.to_owned());
+        }
+        is_accepted
+    }
 }
 
 /// Whether both can be words of an xauth command.
@@ -83,6 +87,7 @@ pub(crate) fn signal_name(signal: &Sig) -> Option<&'static str> {
 #[derive(Default)]
 struct Requests {
     session: Session,
+    variables: Variables,
     is_sftp: bool,
     wants_agent: bool,
     /// The authentication protocol, its cookie, and the screen.
@@ -116,8 +121,8 @@ impl Requests {
                     variable_name,
                     variable_value,
                     ..
-                } if accepts_variable(&variable_name) => {
-                    all.session.variables.push((variable_name, variable_value));
+                } => {
+                    all.variables.set(&variable_name, &variable_value);
                 }
                 ChannelMsg::AgentForward { .. } => all.wants_agent = true,
                 ChannelMsg::RequestX11 {
@@ -187,13 +192,7 @@ async fn free_display(login: &Arc<dyn Login>) -> Result<(Listener, u16), String>
     Err(last)
 }
 
-pub(crate) async fn serve(
-    login: Arc<dyn Login>,
-    channel: Channel<Msg>,
-    client: Handle,
-    addresses: Addresses,
-    reports_signals: bool,
-) {
+pub(crate) async fn serve(login: Arc<dyn Login>, channel: Channel<Msg>, client: Handle, addresses: Addresses) {
     let (mut from, to) = channel.split();
     let mut requests = match Requests::read(&mut from).await {
         Ok(requests) => requests,
@@ -207,7 +206,8 @@ pub(crate) async fn serve(
         let failures = requests.listen(&login, &client, &mut listeners).await;
         notices.extend(failures.into_iter().filter(|_| has_terminal));
         requests.session.variables.extend(addresses.variables());
-        requests.session.as_sshd = true;
+        requests.session.variables.extend(requests.variables.0);
+        requests.session.reports_signal = true;
         SshRequest::Session(Box::new(requests.session))
     } else {
         SshRequest::Shell {
@@ -217,30 +217,36 @@ pub(crate) async fn serve(
     };
     let takes_signals = matches!(request, SshRequest::Session(_));
     let Connection { input, output } = Connection::open(login, request);
+    let sent_signals = Mutex::new(BTreeSet::new());
+    let was_sent = |name: &str| sent_signals.lock().is_ok_and(|sent| sent.contains(name));
     let translate = |message| match message {
-        // A terminal's input has no end.
-        ChannelMsg::Eof if !has_terminal => Some(Frame::Stdin(Bytes::new())),
+        ChannelMsg::Eof => Some(Frame::Stdin(Bytes::new())),
         ChannelMsg::WindowChange {
             col_width, row_height, ..
         } => Some(Frame::Control(Control::Resize(size(col_width, row_height)))),
         ChannelMsg::Signal { signal } if takes_signals => {
-            let request = SshRequest::Signal(signal_name(&signal)?.to_owned());
-            Some(Frame::Control(Control::Ssh(request)))
+            let name = signal_name(&signal)?;
+            sent_signals.lock().ok()?.insert(name);
+            Some(Frame::Control(Control::Ssh(SshRequest::Signal(name.to_owned()))))
         }
         _ => None,
     };
     tokio::select! {
         () = feed(from, &input, translate) => {}
-        _ = respond(notices, output, &to, reports_signals.then_some(&client)) => {}
+        _ = respond(notices, output, &to, &client, was_sent) => {}
     }
 }
 
-/// Passes the output on, and then how the command ended: with `client`, by which signal.
+/// Passes the output on, and then how the command ended.
+///
+/// Only a signal that the client sent is reported as `exit-signal`. Many clients discard that message, and would report 0,
+/// 255 or -1 where scripts expect 137. A client cannot be sent an exit status too: AsyncSSH disconnects.
 async fn respond(
     notices: Vec<String>,
     mut output: Receiver<Frame>,
     to: &ChannelWriteHalf<Msg>,
-    client: Option<&Handle>,
+    client: &Handle,
+    was_sent: impl Fn(&str) -> bool,
 ) -> Result<(), Error> {
     for notice in notices {
         to.extended_data_bytes(STDERR, format!("holdfast: {notice}\r\n"))
@@ -251,14 +257,8 @@ async fn respond(
         match output.recv().await {
             Some(Frame::Stdout(data)) => to.data_bytes(data).await?,
             Some(Frame::Stderr(data)) => to.extended_data_bytes(STDERR, data).await?,
-            Some(Frame::Control(Control::Ssh(SshRequest::Signal(name)))) if let Some(client) = client => {
-                let is_standard = STANDARD_SIGNALS.contains(&name.as_str());
-                let signal = Sig::Custom(if is_standard {
-                    name
-                } else {
-                    "SIG@openssh.com".to_owned()
-                });
-                let sent = client.exit_signal_request(to.id(), signal, false, String::new(), String::new());
+            Some(Frame::Control(Control::Ssh(SshRequest::Signal(name)))) if was_sent(&name) => {
+                let sent = client.exit_signal_request(to.id(), Sig::Custom(name), false, String::new(), String::new());
                 sent.await.map_err(|()| Error::SendError)?;
                 is_reported = true;
             }
@@ -282,4 +282,19 @@ async fn exit(to: &ChannelWriteHalf<Msg>, code: Option<u8>) -> Result<(), Error>
     }
     to.eof().await?;
     to.close().await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn variables_are_limited_in_number_and_replaced() {
+        let mut variables = Variables::default();
+        assert!(!variables.set("PATH", "/"));
+        let accepted = (0..1_000).filter(|number| variables.set(&format!("LC_{number}"), "old"));
+        assert_eq!(accepted.count(), 128);
+        assert!(variables.set("LC_0", "new"));
+        assert_eq!((variables.0.len(), variables.0["LC_0"].as_str()), (128, "new"));
+    }
 }

@@ -240,7 +240,8 @@ def test_a_copy_goes_from_any_lease_workspace_or_volume_to_any_other(tenant):
     (dev := Workspace(tenant)).do("create", "1xh100")
     tenant.ok("cp", "train:out", "dev:")
     tenant.ok("cp", "dev:out", "data:first")
-    assert "into itself" in tenant.fails("cp", "dev:out", "dev:/workspace/out/again")[1]
+    for place in ("dev:/workspace/out/again", "dev:", f"{dev.view()['last_lease']}:~/"):
+        assert "into itself" in tenant.fails("cp", "dev:out", place)[1]
     dev.do("stop")
     tenant.ok("cp", "data:first/.", "dev:second")
     tenant.ok("cp", "dev:second", f"{job}:third")

@@ -190,10 +190,16 @@ def test_a_session_has_sshds_variables_terminal_and_signals(box):
     assert [box.cli("exec", "box", program).returncode for program in ("absent", "/etc/passwd")] == [127, 126]
 
     async def script(connection):
-        variables = {"LC_PAPER": (odd := "it's $HOME\n`x`"), "OTHER": "1"}
-        done = await connection.run('printf %s "$LC_PAPER|$OTHER|$SSH_TTY|$SSH_CONNECTION|$SSH_CLIENT"', env=variables)
+        variables = {"LC_TERMINAL": (odd := "it's $HOME\n`x`"), "OTHER": "1"}
+        command = 'printf %s "$LC_TERMINAL|$OTHER|$SSH_TTY|$SSH_CONNECTION|$SSH_CLIENT"'
+        done = await connection.run(command, env=variables)
         ours, theirs = connection.get_extra_info("sockname")[1], connection.get_extra_info("peername")[1]
         assert done.stdout == f"{odd}|||{HOST} {ours} {HOST} {theirs}|{HOST} {ours} {theirs}"
+        locales = {"LANG": "xx_YY.UTF-8", "LC_CTYPE": "UTF-8", "LC_TIME": "POSIX", "LC_PAPER": "C.UTF-8"}
+        done = await connection.run('echo "$LANG|$LC_CTYPE|$LC_TIME|$LC_PAPER"', env=locales)
+        assert (done.stdout, done.stderr) == ("C.UTF-8||POSIX|C.UTF-8\n", "")
+        done = await connection.run("env | grep -c ^LC_N[0-9]", env={f"LC_N{number}": "1" for number in range(200)})
+        assert done.stdout == "128\n"
         modes = {asyncssh.PTY_ECHO: 0, asyncssh.PTY_VERASE: 8, asyncssh.PTY_VINTR: 255, asyncssh.PTY_IUTF8: 1}
         command = 'stty -a; test "$(tty)" = "$SSH_TTY" && test -O "$SSH_TTY" && echo $TERM >/dev/tty'
         done = await connection.run(command, term_type="vt100", term_size=(99, 33), term_modes=modes, check=True)
@@ -208,13 +214,22 @@ def test_a_session_has_sshds_variables_terminal_and_signals(box):
         await process.stdout.readline()
         process.send_signal("USR2")
         assert (await process.wait()).returncode == 5
-        assert (await connection.run("kill -SEGV $$")).exit_signal[0] == "SEGV"
-        assert (await connection.run("exit 139")).exit_signal is None
+        # A signal that the client did not send is an exit code.
+        for name, code in (("SEGV", 139), ("TERM", 143)):
+            done = await connection.run(f"kill -{name} $$")
+            assert (done.exit_status, done.exit_signal) == (code, None)
 
     box.library(script)
     with box.session("box", "echo $$; exec sleep 600") as dropped:
         pid = int(dropped.stdout.readline())
-    box.remote(f"sleep 1; kill {pid}")
+    wait(lambda: box.remote(f"kill -0 {pid} || echo gone"), "the hangup")
+
+
+def test_a_terminal_ends_with_its_input(box):
+    for command in ("", "bash", "sh"):
+        output = box.sh(f"ssh -tt box {command}", b"sleep 1\necho $((6 * 7))!; (exit 3)\n", code=3).stdout
+        assert b"42!" in output and b"^@" not in output
+    assert box.sh("ssh -tt box 'sleep 1; wc -c; wc -c'", b"abc").stdout == b"abc3\r\n0\r\n"
 
 
 def test_the_agent_is_forwarded_for_one_session(box):

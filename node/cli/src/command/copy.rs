@@ -423,8 +423,7 @@ async fn between(
     let url = match from {
         // A snapshot does not change while it is read, but a lease's copy would be copied again.
         Remote::Lease(lease)
-            if matches!(to, Remote::Lease(other) if other == lease)
-                && in_workspace(to_path.as_ref()).starts_with(in_workspace(from_path.as_ref())) =>
+            if matches!(to, Remote::Lease(other) if other == lease) && lands_in_source(&from_path, &to_path) =>
         {
             return Err(CliError::Usage(format!("cannot copy {} into itself", args.source)));
         }
@@ -444,6 +443,13 @@ async fn between(
     };
     let source = Source::remote(console.client()?, url, &from_path, &to_path);
     send(source, (to_name, to), 0, client, console).await
+}
+
+/// Whether a copy within one lease would write to its source: at the destination, or inside it if it is the source's parent.
+fn lands_in_source(from: &str, to: &str) -> bool {
+    let (source, destination) = (in_workspace(from.as_ref()), in_workspace(to.as_ref()));
+    let is_renamed = is_contents(from) || Path::new(from).file_name().is_none();
+    destination.starts_with(&source) || (!is_renamed && source.parent() == Some(destination.as_path()))
 }
 
 /// Returns the absolute form of a path that is relative to `/workspace`.
@@ -486,5 +492,24 @@ async fn first_error(
     match packing.await.unwrap_or_else(|error| Err(CliError::Io(error.into()))) {
         Err(CliError::Io(error)) if error.kind() == io::ErrorKind::BrokenPipe => sent.map(|_| None),
         packed => packed.and_then(|report| sent.map(|_| report)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::lands_in_source;
+
+    #[test]
+    fn a_copy_onto_or_into_its_source_is_found_in_any_spelling() {
+        for from in ["out", "out/", "./out", "~/out", "/workspace/out", "a/../out"] {
+            for to in [".", "~/", "/workspace", "/workspace/", "out/..", "out", "~/out/again"] {
+                assert!(lands_in_source(from, to), "{from} to {to}");
+            }
+            for to in ["out2", "backup/", "/tmp"] {
+                assert!(!lands_in_source(from, to), "{from} to {to}");
+            }
+        }
+        assert!(lands_in_source("a/b", "a") && lands_in_source(".", "a") && lands_in_source("out/.", "out"));
+        assert!(!lands_in_source("a/b", ".") && !lands_in_source("out/.", "."));
     }
 }

@@ -142,8 +142,8 @@ pub struct Session {
     pub variables: Vec<(String, String)>,
     /// The arguments of `xauth add`.
     pub x11_authority: Option<String>,
-    /// As under sshd, a command without a terminal outlives the connection, and the signal that kills one is reported.
-    pub as_sshd: bool,
+    /// The signal that kills the command is reported before its exit code.
+    pub reports_signal: bool,
     /// Lines to print first, unless the user has a `.hushlogin`.
     pub greeting: Vec<String>,
     /// More lines, for the first greeting since the workload started.

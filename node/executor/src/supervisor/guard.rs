@@ -57,7 +57,9 @@ pub(super) enum ToGuard {
 pub(super) enum FromGuard {
     /// runc is still creating the container.
     Starting,
-    /// The program has started.
+    /// The main process exists. This comes before [`Self::Started`], unless runc is slow.
+    MainExists,
+    /// The program has started, or counts as started.
     Started,
     /// The program failed to start.
     LaunchFailed { errno: i32 },
@@ -96,6 +98,7 @@ impl FromGuard {
             Self::Froze => encode([4, 0, 0]),
             Self::Killed => encode([5, 0, 0]),
             Self::Starting => encode([6, 0, 0]),
+            Self::MainExists => encode([7, 0, 0]),
         }
     }
 
@@ -115,6 +118,7 @@ impl FromGuard {
             [4, ..] => Some(Self::Froze),
             [5, ..] => Some(Self::Killed),
             [6, ..] => Some(Self::Starting),
+            [7, ..] => Some(Self::MainExists),
             _ => None,
         }
     }
@@ -326,6 +330,7 @@ impl Guard<'_> {
         }
         let Some(container) = self.container else {
             state.main = Some(self.spawn()?);
+            self.report(FromGuard::MainExists);
             self.report(FromGuard::Started);
             return Ok(());
         };
@@ -363,7 +368,10 @@ impl Guard<'_> {
         };
         state.launcher = state.launcher.filter(|_| outcome.is_none());
         match outcome {
-            Some(Ok(main)) => state.main = Some(main),
+            Some(Ok(main)) => {
+                state.main = Some(main);
+                self.report(FromGuard::MainExists);
+            }
             Some(Err(errno)) => {
                 let (code, signal) = (super::blame::container_fault(self.spec, errno).1, None);
                 // `NEVER` means that the start has been reported, so the failure must be reported as an exit.
@@ -516,6 +524,7 @@ mod tests {
         let failed = FromGuard::LaunchFailed { errno: 2 };
         for message in [
             FromGuard::Starting,
+            FromGuard::MainExists,
             FromGuard::Started,
             failed,
             exited(Some(0), None),

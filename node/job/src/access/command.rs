@@ -2,10 +2,11 @@
 
 use std::io;
 use std::os::fd::OwnedFd;
+use std::pin::pin;
 use std::process::Stdio;
 use std::sync::Arc;
 
-use futures_util::future::OptionFuture;
+use futures_util::future::{Fuse, FutureExt, OptionFuture};
 use holdfast_client::wire::job::{Control, Frame};
 use holdfast_client::wire::ssh::{Session, SshRequest};
 use holdfast_executor::activity;
@@ -80,7 +81,7 @@ pub(super) async fn run(
     let socket = Options { size, has_preamble }.apply(&mut command)?;
     socket.set_nonblocking(true)?;
     // A terminal hangs up when its master closes.
-    let sends_sighup = size.is_none() && !session.as_sshd;
+    let sends_sighup = size.is_none();
     let mut helper = Helper {
         socket: UnixStream::from_std(socket)?,
         sends_sighup,
@@ -144,7 +145,7 @@ pub(super) async fn run(
             std::future::pending().await
         } => never,
     };
-    if session.as_sshd {
+    if session.reports_signal {
         // A helper that was killed with the workload reports nothing.
         let number = helper.socket.read_u8().await.unwrap_or(0);
         if let Ok(signal) = Signal::try_from(i32::from(number)) {
@@ -173,7 +174,7 @@ async fn prepare(session: &Session, master: Option<&OwnedFd>, preamble: OwnedFd)
     Ok(())
 }
 
-/// Passes on the client's input, resizes and signals. Input that nothing reads any more is dropped.
+/// Passes on the client's input, resizes and signals. Input that nothing reads any more is dropped. May not return.
 async fn feed(
     lease: LeaseId,
     mut input: Receiver<Frame>,
@@ -181,19 +182,22 @@ async fn feed(
     master: Option<&OwnedFd>,
     helper: &Helper,
 ) {
-    while let Some(frame) = input.recv().await {
+    let mut ending = pin!(Fuse::terminated());
+    loop {
+        let frame = tokio::select! {
+            frame = input.recv() => frame,
+            _ = &mut ending => continue,
+        };
+        let Some(frame) = frame else { break };
         match (frame, master) {
             (Frame::Stdin(data), None) if data.is_empty() => stdin = None,
+            (Frame::Stdin(data), Some(master)) if data.is_empty() => ending.set(terminal::end_input(master).fuse()),
             (Frame::Stdin(data), _) if let Some(to) = &mut stdin => {
                 if master.is_some() {
                     activity::record_typing(lease);
+                    ending.set(Fuse::terminated());
                 }
-                // A terminal cannot be half closed, but Ctrl-D ends a read.
-                if to
-                    .write_all(if data.is_empty() { b"\x04" } else { &data })
-                    .await
-                    .is_err()
-                {
+                if to.write_all(&data).await.is_err() {
                     stdin = None;
                 }
             }
@@ -206,4 +210,6 @@ async fn feed(
             _ => {}
         }
     }
+    drop(stdin);
+    drop(ending.await);
 }

@@ -15,7 +15,7 @@ use holdfast_proto::volume::VolumeKind;
 use reqwest::Method;
 use tokio::sync::mpsc;
 
-use super::{Source, in_workspace, receive};
+use super::{Source, in_workspace, receive, require_complete};
 use crate::command::error::CliError;
 use crate::command::exec::relay;
 use crate::command::render;
@@ -39,6 +39,14 @@ impl Frames {
         self.0
             .blocking_send(frame)
             .map_err(|_| io::ErrorKind::BrokenPipe.into())
+    }
+
+    /// Lets the node commit, if the source was sent completely. An archive truncated between two files looks complete, so the
+    /// node waits for this message.
+    fn confirm(&self, packed: Result<Option<CopyReport>, CliError>) -> Result<Option<CopyReport>, CliError> {
+        let packed = packed.and_then(|report| report.iter().try_for_each(require_complete).map(|()| report));
+        let confirmed = self.send(Frame::Control(Control::Exit(packed.is_err().into())));
+        packed.and_then(|report| confirmed.map(|()| report).map_err(CliError::Io))
     }
 }
 
@@ -128,7 +136,7 @@ impl StoredVolume {
         let (url, warnings) = self.files_url(path, snapshot, client, console).await?;
         let report = receive(&format!("{url}&hard_links=true"), path, local, client, console).await?;
         let report = report.unwrap_or_default();
-        super::require_complete(&report)?;
+        require_complete(&report)?;
         Ok([warnings, report.missing].concat())
     }
 
@@ -156,9 +164,7 @@ impl StoredVolume {
                 .send(Frame::Control(Control::Put(source.destination.clone())))
                 .map_err(CliError::Io)?;
             let packed = source.pack(BufWriter::with_capacity(FRAME_BYTES, &mut frames));
-            // An archive truncated between two files looks complete, so the node commits only after this message.
-            let confirmed = frames.send(Frame::Control(Control::Exit(packed.is_err().into())));
-            packed.and_then(|report| confirmed.map(|()| report).map_err(CliError::Io))
+            frames.confirm(packed)
         });
         let progress = async {
             loop {
@@ -181,5 +187,20 @@ impl StoredVolume {
             tokio::select! { ended = relay(connection, input, async |_| Ok(true)) => ended, never = progress => never };
         console.progress("", 1, 1);
         super::first_error(packing, committed).await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_incomplete_source_is_not_committed() {
+        for incomplete in [false, true] {
+            let ((to, mut sent), mut report) = (mpsc::channel(1), Some(CopyReport::default()));
+            report.as_mut().unwrap().incomplete = incomplete;
+            assert_eq!(Frames(to, Arc::default()).confirm(Ok(report)).is_err(), incomplete);
+            assert!(matches!(sent.try_recv(), Ok(Frame::Control(Control::Exit(code))) if code == u8::from(incomplete)));
+        }
     }
 }
