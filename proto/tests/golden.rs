@@ -28,6 +28,8 @@ use holdfast_proto::command::{Command, Envelope};
 use holdfast_proto::event::{Event, EventRecord};
 use holdfast_proto::frame::{self, FrameError, HEADER_BYTES};
 use holdfast_proto::rejection::Rejection;
+use holdfast_proto::version::{RELEASE_0_4, WORKSPACES};
+use holdfast_proto::volume::{VolumeAction, VolumeKind, VolumeName};
 
 fn envelopes() -> Vec<Envelope> {
     commands::all().into_iter().map(values::envelope).collect()
@@ -106,6 +108,21 @@ fn tags_and_rejection_codes_are_unique() {
     assert_eq!(commands.len(), Command::TABLE.len());
     assert_eq!(events.len(), Event::TABLE.len());
     assert_eq!(codes.len(), Rejection::CODES.len());
+}
+
+#[test]
+fn a_volume_action_needs_the_version_that_can_decode_it() {
+    let name = "dev".parse().unwrap();
+    let volume = VolumeName::new(&"blue".parse().unwrap(), VolumeKind::Workspace, &name);
+    let (image, request) = Default::default();
+    for (action, version) in [
+        (VolumeAction::Delete, WORKSPACES),
+        (VolumeAction::Rename(name), RELEASE_0_4),
+        (VolumeAction::SetImage { image, request }, RELEASE_0_4),
+    ] {
+        let command = action.on(volume.clone());
+        assert_eq!(command.level(), version, "{command:?}");
+    }
 }
 
 #[test]

@@ -209,6 +209,24 @@ impl VolumeAction {
         let setting = Box::new(Setting::Volume(volume, Box::new(self)));
         Command::Set { setting }
     }
+
+    /// Has no wildcard, so that a new action must state its cluster version.
+    fn version(&self) -> u32 {
+        match self {
+            Self::Create { .. }
+            | Self::SetRequest(_)
+            | Self::SetMirror(_)
+            | Self::Delete
+            | Self::DeleteSnapshots(_)
+            | Self::Restore(_)
+            | Self::RequestSnapshot
+            | Self::Import(..)
+            | Self::Report(..)
+            | Self::ReportMirror(..)
+            | Self::RestoreArchive(_) => crate::version::WORKSPACES,
+            Self::Rename(_) | Self::SetImage { .. } => crate::version::RELEASE_0_4,
+        }
+    }
 }
 
 fn setting_version(setting: &Setting) -> Option<u32> {
@@ -224,7 +242,8 @@ fn setting_version(setting: &Setting) -> Option<u32> {
         Setting::OwnToken(token) | Setting::SignIn { token, .. } if token.role == Role::Member => Some(SELF_SERVICE),
         Setting::Secret { tenant: name, .. } | Setting::Image { name, .. } => json_name_version(name),
         Setting::Progress { .. } => None,
-        Setting::SshKey(..) | Setting::Template(..) | Setting::Volume(..) => Some(crate::version::WORKSPACES),
+        Setting::SshKey(..) | Setting::Template(..) => Some(crate::version::WORKSPACES),
+        Setting::Volume(_, action) => Some(action.version()),
         Setting::Downloads(..) | Setting::Checks(..) => Some(crate::version::ACCOUNTING),
         Setting::Fleet(FleetAction::ReportQuiet(..)) => Some(crate::version::ACCOUNTING),
         Setting::Fleet(_) => Some(FLEET_HEALTH),
