@@ -280,8 +280,8 @@ impl GpuTelemetry {
 
     /// Notes a transition that is the GPU's own fault. Leftover processes and the host's driver are not.
     fn note_fault(&mut self, HealthEdge { grade, xid, reason, .. }: HealthEdge) {
-        let is_hang = grade == Grade::Suspect && xid.is_none() && self.health.is_hung();
-        if grade != Grade::Dirty && !is_hang && !reason.starts_with(DRIVER_FAULT) {
+        let is_silence = grade == Grade::Suspect && xid.is_none() && self.health.is_silent();
+        if grade != Grade::Dirty && !is_silence && !reason.starts_with(DRIVER_FAULT) {
             self.note(Incident::Fault { xid, reason });
         }
     }

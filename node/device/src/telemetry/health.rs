@@ -59,6 +59,8 @@ pub struct HealthTracker {
     condition: Option<Finding>,
     /// That condition is a hang.
     is_unresponsive: bool,
+    /// Consecutive missed samples; unset while another problem of the driver, such as a drain, explains them.
+    unexplained: Option<u32>,
     /// The most severe fault that only an operator can clear.
     latched: Option<Finding>,
     /// A fault in recent readings, which clears by itself.
@@ -85,6 +87,7 @@ impl HealthTracker {
             slowdown_c: known.map_or(SLOWDOWN_C_DEFAULT, |model| model.slowdown_c),
             condition: None,
             is_unresponsive: false,
+            unexplained: Some(0),
             latched: None,
             transient: None,
             last_fault_ms: None,
@@ -130,6 +133,8 @@ impl HealthTracker {
 
     pub(super) fn set_condition(&mut self, condition: Option<&Condition>) {
         self.is_unresponsive = matches!(condition, Some(Condition::Driver(problem)) if problem == HUNG);
+        let explains = !self.is_unresponsive && matches!(condition, Some(Condition::Driver(_)));
+        self.unexplained = (!explains).then_some(self.unexplained.unwrap_or(0));
         self.condition = condition.map(|condition| without_xid(condition.grade(), condition.reason()));
         if let Some(reset) = self.condition.take_if(|finding| finding.grade == Grade::Quarantined) {
             self.escalate(reset);
@@ -137,6 +142,11 @@ impl HealthTracker {
     }
 
     pub(super) fn is_hung(&self) -> bool {
+        self.is_unresponsive || self.unexplained >= Some(MISSED_SAMPLES)
+    }
+
+    /// Whether it gives no samples, for whatever reason.
+    pub(super) fn is_silent(&self) -> bool {
         self.is_unresponsive || self.missed >= MISSED_SAMPLES
     }
 
@@ -169,7 +179,7 @@ impl HealthTracker {
     pub fn observe(&mut self, now_ms: u64, sample: &Result<Sample, DeviceFault>) {
         let finding = match sample {
             Ok(sample) => {
-                self.missed = 0;
+                self.reset_missed();
                 self.quarantine_if_missing();
                 self.check_sample(sample)
             }
@@ -179,6 +189,7 @@ impl HealthTracker {
             }
             Err(fault) => {
                 self.missed += 1;
+                self.unexplained = self.unexplained.map(|count| count + 1);
                 let reason = || format!("no sample for {} periods: {fault}", self.missed);
                 (self.missed >= MISSED_SAMPLES).then(|| without_xid(Grade::Suspect, reason()))
             }
@@ -193,6 +204,10 @@ impl HealthTracker {
             (None, _) if self.is_steady(now_ms) => self.transient = None,
             (None, _) => {}
         }
+    }
+
+    fn reset_missed(&mut self) {
+        (self.missed, self.unexplained) = (0, self.unexplained.and(Some(0)));
     }
 
     /// Latches any permanent faults in a sample, and returns the transient one.
@@ -359,7 +374,7 @@ impl HealthTracker {
             ..Containment::default()
         };
         self.transient = None;
-        self.missed = 0;
+        self.reset_missed();
         self.hot = 0;
         self.agreed = None;
     }

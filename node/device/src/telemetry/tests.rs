@@ -248,3 +248,24 @@ fn a_fault_or_a_hang_is_one_incident_unless_all_gpus_hang() {
         assert_eq!(node.telemetry.take_incidents(node.ids[0]), expected);
     }
 }
+
+#[test]
+fn samples_that_a_driver_problem_prevents_are_no_hang() {
+    for (problem, expected) in [
+        (Some("NVML is closed while the node is drained"), vec![]),
+        (Some(crate::condition::HUNG), vec![Incident::Unresponsive]),
+        (None, vec![Incident::Unresponsive]),
+    ] {
+        let mut node = Node::new("1xa100");
+        let (id, condition) = (node.ids[0], problem.map(|text| Condition::Driver(text.to_owned())));
+        node.tick(0);
+        // The condition clears one period before the next sample.
+        for second in 1..=20 {
+            let current = condition.as_ref().filter(|_| second < 20);
+            node.telemetry.set_condition(id, current, None);
+            node.telemetry.check_sample_timeout(second * 1000);
+            node.telemetry.due_edges(second * 1000, |_| Some(Grade::Healthy));
+        }
+        assert_eq!(node.telemetry.take_incidents(id), expected, "{problem:?}");
+    }
+}
