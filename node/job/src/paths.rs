@@ -14,9 +14,10 @@ use holdfast_base::tool::Tool;
 use holdfast_executor::core::PrepareRequest;
 use holdfast_net::reach;
 use holdfast_proto::host::HostReport;
-use holdfast_proto::id::NodeId;
+use holdfast_proto::id::{LeaseId, NodeId};
 use holdfast_proto::lease::LeaseStatus;
 use holdfast_proto::node::{NodeAddress, NodeStatus};
+use holdfast_proto::placement::master_port;
 use holdfast_proto::port::{BLOCKED_PATHS_MAX, Blockage, BlockedPath, Port, TUNNEL_PORT};
 use holdfast_proto::version::RELEASE_0_4;
 use holdfast_storage::machine::State;
@@ -151,10 +152,15 @@ impl Paths {
     /// Tests the paths, and returns those that are blocked although the other daemon runs. One that is down or has
     /// restarted holds the gang up anyway, and tests its own paths when it prepares again. Blocks.
     fn failing(&self, context: &JobContext, paths: &[Path]) -> io::Result<Vec<(Path, Blockage)>> {
-        let is_open = async |path: &Path, port| reach::unreachable(&path.address.host, &[port], None).await.is_empty();
+        let any_open = async |path: &Path, ports: &[Port]| {
+            reach::unreachable(&path.address.host, ports, None).await.len() < ports.len()
+        };
         let confirm = async |(path, blockage): (&Path, Blockage)| {
-            let is_blocked = (blockage != Blockage::Rendezvous || !is_open(path, path.port).await)
-                && is_open(path, Port::Api(path.address.main_port)).await
+            // A listener with a full backlog is as silent as a firewall, so a random port of the range must fail too.
+            let other = master_port(LeaseId::from_index(context.entropy.random_u64()), path.node, 0);
+            let rendezvous = [path.port, Port::Rendezvous(other)];
+            let is_blocked = (blockage != Blockage::Rendezvous || !any_open(path, &rendezvous).await)
+                && any_open(path, &[Port::Api(path.address.main_port)]).await
                 && path
                     .current(&(context.state)())
                     .is_some_and(|current| current.port == path.port);

@@ -35,15 +35,11 @@ async fn probe(host: &str, port: Port, echo: Option<&[u8]>) -> io::Result<()> {
         return Ok(());
     };
     let attempt = |target: SocketAddr| async move {
-        if matches!(port, Port::Quic(_)) {
-            return ping(target, echo).await;
-        }
-        match TcpStream::connect(target).await {
-            // The host itself has responded.
-            Err(error) if error.kind() == io::ErrorKind::ConnectionRefused && port == Port::Rendezvous(number) => {
-                Ok(())
-            }
-            connected => connected.map(drop),
+        match port {
+            Port::Quic(_) => ping(target, echo).await,
+            #[cfg(target_os = "linux")]
+            Port::Rendezvous(_) => knock(target).await,
+            _ => TcpStream::connect(target).await.map(drop),
         }
     };
     let targets = lookup_host((host.trim_matches(['[', ']']), number)).await?;
@@ -51,6 +47,31 @@ async fn probe(host: &str, port: Port, echo: Option<&[u8]>) -> io::Result<()> {
     match attempts.is_empty() {
         true => Err(io::ErrorKind::NotFound.into()),
         false => select_ok(attempts).await.map(drop),
+    }
+}
+
+/// Probes a TCP port that need not have a listener. A host resets such a connection, while a firewall's REJECT sends
+/// an ICMP error. Both read as refused, but only the ICMP error is left in the socket's error queue.
+#[cfg(target_os = "linux")]
+async fn knock(target: SocketAddr) -> io::Result<()> {
+    use std::os::fd::{AsFd, AsRawFd};
+
+    use nix::sys::socket::{MsgFlags, recv, setsockopt, sockopt};
+    use tokio::net::TcpSocket;
+
+    let socket = match target {
+        SocketAddr::V4(_) => TcpSocket::new_v4()?,
+        SocketAddr::V6(_) => TcpSocket::new_v6()?,
+    };
+    // IPv4 queues the error unasked. Without the option, a REJECT only goes unnoticed.
+    if target.is_ipv6() {
+        let _ = setsockopt(&socket, sockopt::Ipv6RecvErr, &true);
+    }
+    let queue = socket.as_fd().try_clone_to_owned()?;
+    let is_rejected = || recv(queue.as_raw_fd(), &mut [0], MsgFlags::MSG_ERRQUEUE).is_ok();
+    match socket.connect(target).await {
+        Err(error) if error.kind() == io::ErrorKind::ConnectionRefused && !is_rejected() => Ok(()),
+        connected => connected.map(drop),
     }
 }
 
@@ -72,5 +93,22 @@ async fn ping(target: SocketAddr, echo: Option<&[u8]>) -> io::Result<()> {
                 return Ok(());
             }
         }
+    }
+}
+
+#[cfg(all(test, target_os = "linux"))]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    #[tokio::test]
+    async fn only_a_rendezvous_port_needs_no_listener() {
+        let bound = tokio::net::TcpSocket::new_v4().unwrap();
+        bound.bind((Ipv4Addr::LOCALHOST, 0).into()).unwrap();
+        let number = bound.local_addr().unwrap().port();
+        let ports = [Port::Rendezvous(number), Port::Ssh(number)];
+        assert_eq!(unreachable("127.0.0.1", &ports, None).await, [Port::Ssh(number)]);
+        let _listener = bound.listen(8).unwrap();
+        assert_eq!(unreachable("127.0.0.1", &ports, None).await, []);
     }
 }

@@ -59,8 +59,8 @@ def network(machines):
 
 
 @contextmanager
-def firewall(network, machine, *rules, hook="input"):
-    drops = "".join(f"{rule} drop; " for rule in rules)
+def firewall(network, machine, *rules, hook="input", verdict="drop"):
+    drops = "".join(f"{rule} {verdict}; " for rule in rules)
     with network.on(machine):
         call("nft", f"table inet firewall {{ chain drops {{ type filter hook {hook} priority 0; {drops}}}; }}")
     try:
@@ -165,10 +165,12 @@ def test_nodes_with_different_mtus_still_form_a_gang(network):
             ip("link set eth0 mtu 1500")
 
 
-def test_a_trusted_gang_waits_unbilled_for_its_rendezvous_port(network):
-    cluster, tenant = network.nodes, Tenant(network.nodes, "rendezvous", "--trusted")
+@pytest.mark.parametrize("verdict", ["drop", "reject"])
+def test_a_trusted_gang_waits_unbilled_for_its_rendezvous_port(network, verdict):
+    cluster, tenant = network.nodes, Tenant(network.nodes, f"rendezvous-{verdict}", "--trusted")
     rule = "tcp dport 21000-25999 ct direction original"
-    with firewall(network, cluster.nodes[0].machine, rule), firewall(network, cluster.nodes[1].machine, rule):
+    first, second = (firewall(network, node.machine, rule, verdict=verdict) for node in cluster.nodes[:2])
+    with first, second:
         lease = start(tenant, *PAIR)
         wait(lambda: "on TCP 21000-25999" in tenant.ok("why", lease), "the reason")
         assert tenant.balance() == 0
