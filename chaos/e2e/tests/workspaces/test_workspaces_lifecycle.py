@@ -150,3 +150,18 @@ def test_a_change_of_image_keeps_the_home_and_leaves_the_layer_in_a_snapshot(ten
     assert "with its image, image.tar" in dev.do("restore", kept)
     dev.do("start")
     assert dev.sh(probe) == old
+
+
+def test_cp_reads_a_snapshot_with_the_image_that_it_had(tenant, image_archive, tmp_path):
+    (dev := Workspace(tenant)).do("create", "1xh100")
+    dev.sh("echo first >note")
+    dev.do("stop")
+    bare = dev.view()["snapshot"]["id"]
+    dev.do("start", "--image", image_archive)
+    dev.sh("echo package >/installed")
+    dev.do("stop")
+    layered = dev.view()["snapshot"]["id"]
+    assert "without an image" in tenant.fails("cp", f"--snapshot={bare}", "dev:/installed", tmp_path / "copy")[1]
+    dev.do("restore", bare)
+    tenant.ok("cp", f"--snapshot={layered}", "dev:/installed", tmp_path / "copy")
+    assert (tmp_path / "copy").read_text() == "package\n"

@@ -146,6 +146,22 @@ def test_a_mirror_follows_a_rename_and_a_change_of_image(endpoint, bucket, image
         assert tenant.ok("exec", "copy", "--", "sh", "-c", "ls note /installed; true") == "note\n"
 
 
+def test_a_restore_continues_a_mirror_made_just_after_a_change_of_image(endpoint, bucket, image, image_archive):
+    with new_cluster(endpoint) as tenant:
+        tenant.ok("workspace", "create", "dev", "1xh100", "--image", image, "--yes")
+        tenant.ok("exec", "dev", "--", "touch", "note", "/installed")
+        tenant.ok("workspace", "stop", "dev")
+        tenant.ok("workspace", "start", "dev", "--image", image_archive, "--yes")
+        changed = show(tenant, "dev", "workspace")["snapshot"]["id"]
+        tenant.ok("workspace", "fork", "dev", "early", f"--snapshot={changed}")
+        tenant.ok("workspace", "mirror", "early", bucket.url)
+        await_mirror(tenant, "early", "workspace")
+        tenant.ok("workspace", "delete", "early", "--yes")
+        tenant.ok("workspace", "create", "copy", "--from", bucket.url)
+        tenant.ok("workspace", "mirror", "copy", bucket.url)
+        await_mirror(tenant, "copy", "workspace")
+
+
 def test_another_cluster_never_destroys_a_mirror(endpoint, bucket):
     with new_cluster(endpoint) as first, new_cluster(endpoint) as second:
         for tenant in (first, second):

@@ -77,6 +77,15 @@ fn packs_of(remote: &Remote, name: ManifestName, owner: Owner) -> io::Result<Vec
     }
 }
 
+/// Returns the root that a restore of the current snapshot gets. Its own root also covers a layer that readers omit.
+fn restored_root(context: &JobContext, volume: VolumeRef<'_>, snapshot: &Snapshot) -> io::Result<Chunk> {
+    if !volume.status.head.is_some_and(|id| volume.omits_layer(id)) {
+        return Ok(snapshot.shard.root);
+    }
+    let writer = context.engine.write_bundle(&volume.name.tenant).map_err(into_io)?;
+    Ok(writer.finish_snapshot(&snapshot.rows).map_err(into_io)?.shard.root)
+}
+
 /// The snapshot to copy.
 struct Source<'a> {
     context: &'a JobContext,
@@ -116,7 +125,7 @@ impl<'a> Source<'a> {
             version: VERSION,
             kind: volume.name.kind,
             saved_ms: volume.status.saved,
-            root: snapshot.shard.root,
+            root: restored_root(context, volume, &snapshot)?,
             image,
             request: volume.record.request.clone(),
             rows,

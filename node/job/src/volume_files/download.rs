@@ -108,7 +108,7 @@ pub(crate) fn write(context: &JobContext, wanted: &VolumePath, out: &mut dyn Wri
     let volume = super::find(&state, wanted.volume)?;
     let snapshot = super::open(context, volume, wanted.snapshot)?;
     let rows = snapshot.as_ref().map_or(&[][..], |snapshot| &snapshot.rows);
-    let top = Layout::of(volume).source(rows, path)?;
+    let top = Layout::of(volume, wanted.snapshot).source(rows, path)?;
     let empty = Row::new(bytes_of(&top), Content::Directory, 0o755);
     let mut members: Vec<_> = members(rows, &top, wanted.hard_links).collect();
     let limitation = "a snapshot has only what the workspace wrote, without its image's own files";

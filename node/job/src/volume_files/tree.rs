@@ -39,11 +39,12 @@ pub(super) enum Layout {
 }
 
 impl Layout {
-    pub(super) fn of(volume: VolumeRef<'_>) -> Self {
+    /// Returns that of a snapshot, or of the current one.
+    pub(super) fn of(volume: VolumeRef<'_>, snapshot: Option<u64>) -> Self {
         match volume.name.kind {
             VolumeKind::Volume => Self::Volume,
             _ => Self::Workspace {
-                has_image: volume.record.image.is_some(),
+                has_image: volume.image_of(snapshot).is_some(),
             },
         }
     }

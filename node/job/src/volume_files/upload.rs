@@ -102,7 +102,7 @@ fn receive<'a>(
     let tenant = &volume.name.tenant;
     let base = super::open(context, volume, volume.status.head)?.inspect(|base| base.finish());
     let rows = base.as_ref().map_or(&[][..], |base| &base.rows);
-    let ((destination, is_inside), cost) = (Layout::of(volume).destination(rows, path)?, cost_of(rows));
+    let ((destination, is_inside), cost) = (Layout::of(volume, None).destination(rows, path)?, cost_of(rows));
     let mut store = Store {
         context,
         tenant,

@@ -139,6 +139,7 @@ pub(super) fn attach(draft: &mut Draft, name: &VolumeName, files: CheckpointSet)
         files,
         ..Change::of(volume)
     };
+    change.omit_layers_of_unknown_images();
     let status = volume.status;
     let is_unwritten = status.dirty.is_none_or(|copy| !state.nodes.contains_key(&copy.node));
     // A snapshot's ID is a log index. One from before `saved_index` was undone by a restore.
@@ -203,6 +204,11 @@ fn create(
             copied = Some(stored_shard(state, original, id)?);
             warning = snapshot::warning_of(&original.files.list, id);
             omits_layer = original.omits_layer(id);
+            // An image is never saved again, so it would be billed for the omitted layer for ever.
+            if omits_layer && name.kind == VolumeKind::Image {
+                let allowed = "one that was saved since the change of image; start the workspace first";
+                return Err(validate::out_of_range("snapshot", id, allowed));
+            }
         }
     }
     check_growth(

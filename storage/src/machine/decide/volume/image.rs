@@ -15,6 +15,9 @@ use crate::machine::volume::VolumeRef;
 /// Snapshots of earlier images never age out, and must leave room for the others below `SNAPSHOTS_MAX`.
 const OLD_IMAGES_MAX: usize = 8;
 
+const UNKNOWN_IMAGE: &str = "its snapshot was written on an image that the cluster's backup lacks, so installed packages and \
+                             other files outside /workspace and /tmp are left out";
+
 pub(super) fn check(draft: &Draft, image: &Image, is_allowed: bool) -> Result<(), Rejection> {
     validate::text("image", &image.name)?;
     if !is_allowed || image.pinned.is_some() == image.archive.is_some() {
@@ -81,6 +84,21 @@ impl Change {
         if let Some(at) = others.iter().position(|other| Some(other.id) == wanted) {
             let other = others.remove(at);
             self.switch_to(other);
+        }
+    }
+
+    /// Moves snapshots to the current image, without their layer, if their own was set after the backup or dropped before it.
+    pub(super) fn omit_layers_of_unknown_images(&mut self) {
+        let (record, list) = (&self.record, &mut self.files.list);
+        let is_known = |id| id == record.image_id || record.other_images.iter().any(|other| other.id == id);
+        for contents in list.iter_mut().filter_map(|snapshot| snapshot.contents.as_mut()) {
+            if !is_known(contents.image_id) {
+                (contents.image_id, contents.omits_layer) = (record.image_id, true);
+                contents.warning = Some(match &contents.warning {
+                    Some(other) => format!("{other}; {UNKNOWN_IMAGE}"),
+                    None => UNKNOWN_IMAGE.to_owned(),
+                });
+            }
         }
     }
 
