@@ -118,8 +118,6 @@ pub(crate) struct Plan {
     pub(crate) image_cache: Option<PathBuf>,
     /// The home directory to give the user in `/etc/passwd`.
     pub(crate) home: Option<String>,
-    /// The absolute paths of its outputs.
-    pub(crate) outputs: Vec<PathBuf>,
     /// The writable layer comes from a workspace or a saved image.
     pub(crate) has_saved_layer: bool,
     /// The writable layer is saved for later starts.
@@ -169,8 +167,9 @@ impl Plan {
     /// Creates the run's files, and returns the container.
     pub(crate) fn build(&self, host: &Host<'_>) -> io::Result<Container> {
         let mut config = self.process();
+        let has_own_var_tmp = self.has_own_var_tmp()?;
         let overlays = self.overlays()?;
-        config["mounts"] = json!(self.mounts(host, &overlays)?);
+        config["mounts"] = json!(self.mounts(host, &overlays, has_own_var_tmp)?);
         let mut extras = Extras::default();
         (extras.ids, extras.idmapped, extras.owner) = (self.ids, self.idmapped, self.owner());
         extras.stop_signal = self.stop_signal;
@@ -273,7 +272,30 @@ impl Plan {
         })
     }
 
-    fn mounts(&self, host: &Host<'_>, overlays: &Overlays) -> io::Result<Vec<Value>> {
+    fn kernel_mounts(&self) -> [Value; 7] {
+        // Shared memory counts towards the memory limit, so that is the only limit that it needs.
+        let shm_size = if self.memory_mib > 0 {
+            format!("{}m", self.memory_mib)
+        } else {
+            "50%".to_owned()
+        };
+        [
+            filesystem("proc", "/proc", "nosuid,noexec,nodev,hidepid=2"),
+            filesystem("tmpfs", "/dev", "nosuid,mode=755,size=1m"),
+            filesystem(
+                "devpts",
+                "/dev/pts",
+                "nosuid,noexec,newinstance,ptmxmode=0666,mode=0620,gid=5,max=128",
+            ),
+            filesystem("tmpfs", "/dev/shm", &format!("nosuid,nodev,mode=1777,size={shm_size}")),
+            filesystem("mqueue", "/dev/mqueue", "nosuid,noexec,nodev"),
+            filesystem("sysfs", "/sys", "nosuid,noexec,nodev,ro"),
+            // Runtimes size their pools and heaps by the limits in here. runc mounts whichever version the host has.
+            filesystem("cgroup", "/sys/fs/cgroup", "nosuid,noexec,nodev,ro"),
+        ]
+    }
+
+    fn mounts(&self, host: &Host<'_>, overlays: &Overlays, has_own_var_tmp: bool) -> io::Result<Vec<Value>> {
         let (tmp, public) = (self.directory.join(TMP_DIR), self.directory.join(PUBLIC_DIR));
         let chown_to_tenant = |path: &Path| chown(path, self.ids.map(|ids| ids.root), self.ids.map(|ids| ids.root));
         fs::create_dir_all(&tmp).and_then(|()| set_mode(&tmp, 0o1777))?;
@@ -293,12 +315,6 @@ impl Plan {
             fs::create_dir_all(public.join(name)).and_then(|()| set_mode(&public.join(name), 0o755))?;
         }
         fs::write(public.join("bin/holdfast"), "")?;
-        // Shared memory counts towards the memory limit, so that is the only limit that it needs.
-        let shm_size = if self.memory_mib > 0 {
-            format!("{}m", self.memory_mib)
-        } else {
-            "50%".to_owned()
-        };
         let mut mounts = Vec::new();
         if self.image.is_none() {
             let (visible, hidden) = host::view(host)?;
@@ -312,7 +328,7 @@ impl Plan {
             Bind::new(&public, "/holdfast", false),
             Bind::new(self.directory.join(CHECKPOINTS_DIR), CHECKPOINTS, true),
         ]);
-        binds.extend((!self.has_own_var_tmp()?).then(|| Bind::new(&tmp, "/var/tmp", true)));
+        binds.extend((!has_own_var_tmp).then(|| Bind::new(&tmp, "/var/tmp", true)));
         // A package upgrade may have replaced the binary since the daemon started.
         binds.extend(
             host.program
@@ -330,20 +346,7 @@ impl Plan {
         }
         mounts.extend(binds.iter().chain(&self.binds).chain(&caches).map(Bind::to_oci));
         // Last, so that no symlink in an image can move a tenant's mount over them.
-        mounts.extend([
-            filesystem("proc", "/proc", "nosuid,noexec,nodev,hidepid=2"),
-            filesystem("tmpfs", "/dev", "nosuid,mode=755,size=1m"),
-            filesystem(
-                "devpts",
-                "/dev/pts",
-                "nosuid,noexec,newinstance,ptmxmode=0666,mode=0620,gid=5,max=128",
-            ),
-            filesystem("tmpfs", "/dev/shm", &format!("nosuid,nodev,mode=1777,size={shm_size}")),
-            filesystem("mqueue", "/dev/mqueue", "nosuid,noexec,nodev"),
-            filesystem("sysfs", "/sys", "nosuid,noexec,nodev,ro"),
-            // Runtimes size their pools and heaps by the limits in here. runc mounts whichever version the host has.
-            filesystem("cgroup", "/sys/fs/cgroup", "nosuid,noexec,nodev,ro"),
-        ]);
+        mounts.extend(self.kernel_mounts());
         let is_absent = |path: &Path| self.image.is_some() || path.starts_with("/run") || path.starts_with("/dev");
         mounts.extend(self.devices.mounts.iter().filter(|mount| is_absent(&mount.container_path)).map(|mount| {
             json!({ "destination": mount.container_path, "source": mount.host_path, "type": mount.kind, "options": mount.options })

@@ -233,15 +233,7 @@ impl RunRequirements {
         };
         // If the node's feature probe found no idmapped mounts, a sandbox needs a copy of the image with shifted UIDs.
         let uid_shift = self.id_map.filter(|_| !trial::has_idmapped_mounts(context));
-        let image = self.job.image.as_ref().map(|image| {
-            image::ensure(preparation, self.tenant(), image, &secrets, uid_shift).map_err(|error| {
-                io::Error::new(
-                    error.kind(),
-                    failed(format!("cannot pull image {}", image.name), &error),
-                )
-            })
-        });
-        let image = image.transpose()?;
+        let image = self.pull_image(preparation, &secrets, uid_shift)?;
         let container = self
             .is_containerized
             .then(|| self.plan_container(context, image.as_ref(), network))
@@ -288,6 +280,23 @@ impl RunRequirements {
         }
         setup.overrides.insert("HOLDFAST_CACHE_DIR".to_owned(), cache_path);
         self.write_secrets(secrets).map(|()| setup)
+    }
+
+    fn pull_image(
+        &self,
+        preparation: &Preparation<'_>,
+        secrets: &Values,
+        uid_shift: Option<IdMap>,
+    ) -> io::Result<Option<image::UnpackedImage>> {
+        let image = self.job.image.as_ref().map(|image| {
+            image::ensure(preparation, self.tenant(), image, secrets, uid_shift).map_err(|error| {
+                io::Error::new(
+                    error.kind(),
+                    failed(format!("cannot pull image {}", image.name), &error),
+                )
+            })
+        });
+        image.transpose()
     }
 
     /// Whether `XDG_CACHE_HOME`, under which Hugging Face, PyTorch and pip keep downloads, is the tenant's cache. A

@@ -71,16 +71,16 @@ def test_conda_an_agent_and_tmux_through_a_stop_and_a_move(cluster, miniforge):
 def test_a_seeded_home_keeps_deletions_and_costs_no_storage(cluster, miniforge):
     dev = Workspace(Tenant(cluster, "green"))
     dev.do("create", "1xh100", "--image", miniforge, "--zone=a")
-    dev.sh("rm ~/.profile; echo new >~/.cache/huggingface/hub/new; echo kept >/var/tmp/f; mkdir /root/.ssh")
-    dev.sh("echo key >/root/.ssh/id; useradd -m guest")
+    dev.sh("rm ~/.profile; echo new >~/.cache/huggingface/hub/new; echo kept >/var/tmp/f")
+    dev.sh("echo more >~/nltk_data/more; useradd -m guest")
     dev.do("stop")
     dev.tenant.ok("cp", "dev:/var/tmp/f", "f")
     assert (dev.tenant.project / "f").read_text() == "kept\n"
     dev.tenant.ok("cp", "dev:/workspace", "stored")
-    assert [path.name for path in (dev.tenant.project / "stored").rglob("*") if path.is_file()] == ["new"]
+    assert {path.name for path in (dev.tenant.project / "stored").rglob("*") if path.is_file()} == {"new", "more"}
     dev.do("start", "--zone=b")
-    found = dev.sh("test ! -e ~/.profile; cat ~/.cache/huggingface/hub/* ~/.ssh/id; echo ~root ~guest")
-    assert found.split() == ["weights", "new", "key", "/workspace", "/home/guest"]
+    found = dev.sh("test ! -e ~/.profile; cat ~/.cache/huggingface/hub/* ~/nltk_data/*; echo ~root ~guest")
+    assert found.split() == ["weights", "new", "more", "words", "/workspace", "/home/guest"]
 
 
 def test_a_jobs_files_do_not_mix_with_the_images_home(cluster, miniforge):

@@ -52,6 +52,15 @@ pub(super) fn inspect(context: &JobContext, run: RunKey) -> io::Result<(Vec<Stri
     )
 }
 
+/// Gives only a run's first login the lines that are meant for it.
+async fn add_first_greeting(context: &Arc<JobContext>, run: RunKey, session: &mut Session) {
+    let claim = move |context: &JobContext| session::claim_first_greeting(&context.directory(run));
+    let work = Work::Request(context.party_of(run.lease));
+    if !session.first_greeting.is_empty() && context.blocking(work, claim).await {
+        session.greeting.append(&mut session.first_greeting);
+    }
+}
+
 pub(super) async fn serve(
     context: &Arc<JobContext>,
     commands: &Commands,
@@ -75,25 +84,10 @@ pub(super) async fn serve(
     };
     let argv = match request {
         _ if let Some(mut session) = request.session() => {
-            let claim = move |context: &JobContext| session::claim_first_greeting(&context.directory(run));
-            if !session.first_greeting.is_empty()
-                && context
-                    .blocking(Work::Request(context.party_of(run.lease)), claim)
-                    .await
-            {
-                session.greeting.append(&mut session.first_greeting);
-            }
+            add_first_greeting(context, run, &mut session).await;
             let script = [session::PROLOGUE, LOGIN].concat();
-            let argv = tool(
-                &[
-                    "/bin/sh",
-                    "-c",
-                    &script,
-                    "sh",
-                    session.command.as_deref().unwrap_or_default(),
-                ],
-                &[],
-            );
+            let line = session.command.as_deref().unwrap_or_default();
+            let argv = tool(&["/bin/sh", "-c", &script, "sh", line], &[]);
             let request = Request {
                 argv,
                 session: *session,

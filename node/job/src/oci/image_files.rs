@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
+use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
@@ -10,18 +11,23 @@ use std::{fs, io};
 use holdfast_executor::image_setup::{Lower, Overlay};
 use holdfast_executor::supervisor::record::WORK_DIR;
 use holdfast_executor::supervisor::setup::{LAYER_DIR, UPPER_DIR, WORKSPACE_MOUNT};
+use rustix::fs::XattrFlags;
 
 use super::{CACHE, Plan, WORKSPACE};
 use crate::context::TMP_DIR;
-use crate::tree::{Dir, Entry, Kind};
+use crate::tree::{Dir, Kind};
 
-/// In a run's directory: the lower layer with the symlinks of a seeded home.
-const LINKS_DIR: &str = "home-links";
+/// In a layer: `/workspace` has been seeded from this image.
+const SEEDED: &str = "holdfast/seeded";
+/// Where OpenSSH read a workspace's keys in release 0.3.
+const OLD_SSH_DIR: &str = "root/.ssh";
+/// Ample for keys and known hosts.
+const COPIED_BYTES_MAX: u64 = 16 << 20;
 /// In the layer's directory: the upper layers of the image's caches.
 const CACHES_DIR: &str = "image-caches";
 /// In a layer: its `/var/tmp` is its own. Release 0.3 kept those files in `/tmp`, and its layers still do.
 const OWN_VAR_TMP: &str = "holdfast/own-var-tmp";
-/// Bounds the entries that are read from one directory of an image, and with them the symlinks.
+/// Bounds the entries that are read from one directory of an image.
 const NAMES_MAX: usize = 4_096;
 /// Bounds the mounts of a container.
 const CACHES_MAX: usize = 32;
@@ -29,11 +35,30 @@ const CACHES_MAX: usize = 32;
 /// The overlays of a container, by mount point.
 pub(super) type Overlays = Vec<(PathBuf, Overlay)>;
 
+fn path_of(handle: &OwnedFd) -> String {
+    format!("/proc/self/fd/{}", handle.as_raw_fd())
+}
+
+/// Copies the entries of a small tree that the destination lacks.
+fn copy_missing(from: &Dir, source: &Path, to: &Dir, destination: &Path) -> io::Result<()> {
+    let mut bytes_left = COPIED_BYTES_MAX;
+    from.walk(source, destination, &mut |entry, file| {
+        let bytes = if let Kind::File(bytes) = entry.kind { bytes } else { 0 };
+        let cost = bytes.saturating_add(COPIED_BYTES_MAX / NAMES_MAX as u64);
+        bytes_left = bytes_left.checked_sub(cost).ok_or(io::ErrorKind::FileTooLarge)?;
+        match file {
+            _ if to.has(&entry.path) => Ok(()),
+            Some(mut file) => to.write(&entry, &mut file),
+            None => to.write(&entry, &mut io::empty()),
+        }
+    })
+}
+
 /// Lists a directory below `root`, following no symlink.
 fn names(root: &Path, path: &Path) -> BTreeSet<OsString> {
     let directory = Dir::open(root, None).and_then(|root| root.descend(path)?.handle("".as_ref()));
     let listed = directory.and_then(|directory| {
-        let children = fs::read_dir(format!("/proc/self/fd/{}", std::os::fd::AsRawFd::as_raw_fd(&directory)))?;
+        let children = fs::read_dir(path_of(&directory))?;
         Ok(children
             .flatten()
             .take(NAMES_MAX)
@@ -77,55 +102,36 @@ impl Plan {
         Ok(needed.chain(self.caches(image)?).collect())
     }
 
-    /// Returns the layers that seed `/workspace` from the image's home.
+    /// Returns the layer that seeds `/workspace`: the image's home.
     ///
-    /// Hidden entries, which are settings and caches, merge with the workload's own. Others are software and data. They
-    /// become symlinks, so that both of their paths name one file, and an upload of the same name replaces them whole.
-    fn seed(&self, image: &Path) -> io::Result<Vec<Lower>> {
+    /// Hidden directories, which hold settings and caches, merge with the workload's own. Another directory that the
+    /// workload already has, such as an upload's `data`, replaces the image's whole.
+    fn seed(&self, image: &Path) -> io::Result<Option<Lower>> {
         let home = self.image_home.as_ref().filter(|home| !home.starts_with(WORKSPACE));
-        let Some((home, inside)) = home.and_then(|home| Some((home, home.strip_prefix("/").ok()?))) else {
-            return Ok(Vec::new());
+        let Some(home) = home.and_then(|home| home.strip_prefix("/").ok()) else {
+            return Ok(None);
         };
-        let (upper, work) = (
-            self.directory.join(LAYER_DIR).join(UPPER_DIR),
-            self.directory.join(WORK_DIR),
-        );
-        let (of_image, work) = (names(image, inside), Dir::open(&work, None)?);
-        // A workspace may have written its keys to the image's home.
-        let written = names(&upper, inside)
-            .into_iter()
-            .filter(|name| !work.has(name.as_ref()));
-        let is_deleted = |name: &OsString| {
-            let entry = Dir::open(&upper, None).and_then(|upper| upper.handle(&inside.join(name)));
-            let stat = entry.and_then(|entry| Ok(rustix::fs::fstat(entry)?));
-            stat.is_ok_and(|stat| rustix::fs::FileType::from_raw_mode(stat.st_mode).is_char_device())
-        };
-        let written = written.filter(|name| is_hidden(name) && !is_deleted(name));
-        // Results that are written through a symlink would not be in the working directory after the end.
-        let is_output = |name: &OsString| {
-            self.outputs
-                .iter()
-                .any(|output| output.starts_with(Path::new(WORKSPACE).join(name)))
-        };
-        let visible = of_image.iter().filter(|name| !is_hidden(name)).cloned();
-        let linked: BTreeSet<_> = visible.chain(written).filter(|name| !is_output(name)).collect();
-        let mut layers = Vec::new();
-        if !linked.is_empty() {
-            let links = Dir::open(&self.directory, self.owner())?.create(LINKS_DIR.as_ref())?;
-            for name in linked {
-                let (mode, modified_s, kind) = (0o777, 0, Kind::Link(home.join(&name)));
-                let link = Entry {
-                    path: name.into(),
-                    mode,
-                    modified_s,
-                    kind,
-                };
-                links.write(&link, &mut io::empty())?;
+        let (of_image, of_workspace) = (names(image, home), names(image, "workspace".as_ref()));
+        let work = Dir::open(&self.directory.join(WORK_DIR), self.owner())?;
+        let layer = self.saved_layer()?;
+        // Later, such a directory may only hold the workload's changes to the image's.
+        if layer.as_ref().is_none_or(|layer| !layer.has(SEEDED.as_ref())) {
+            let replaced = of_image.difference(&of_workspace).filter(|name| !is_hidden(name));
+            for own in replaced.flat_map(|name| work.descend(name.as_ref())?.handle("".as_ref())) {
+                rustix::fs::setxattr(path_of(&own), "trusted.overlay.opaque", b"y", XattrFlags::empty())?;
             }
-            layers.push(Lower::on_host(&self.directory, LINKS_DIR));
+            if let Some(layer) = layer {
+                // The workspace must start even if it has no such directory, or a file in its place.
+                let _ = copy_missing(&layer, OLD_SSH_DIR.as_ref(), &work, ".ssh".as_ref());
+                layer.overwrite(SEEDED.as_ref())?;
+            }
         }
-        layers.extend((!of_image.is_empty()).then(|| Lower::in_image(inside)));
-        Ok(layers)
+        Ok((!of_image.is_empty()).then(|| Lower::in_image(home)))
+    }
+
+    fn saved_layer(&self) -> io::Result<Option<Dir>> {
+        let upper = self.directory.join(LAYER_DIR).join(UPPER_DIR);
+        self.has_saved_layer.then(|| Dir::open(&upper, None)).transpose()
     }
 
     /// Lays each program's cache in the image over the tenant's cache of that program. Writes to it are private to the
@@ -158,19 +164,16 @@ impl Plan {
         Ok(overlays)
     }
 
-    /// Whether `/var/tmp` is the image's directory, rather than a second name of `/tmp`.
+    /// Whether `/var/tmp` is the image's directory, rather than a second name of `/tmp`. Call it before
+    /// [`Self::overlays`], whose marker would make a new layer look used.
     pub(super) fn has_own_var_tmp(&self) -> io::Result<bool> {
         let in_image = self.image.as_ref().map(|image| Dir::open(image, None)).transpose()?;
         if in_image.is_none_or(|image| image.descend("var/tmp".as_ref()).is_err()) {
             return Ok(false);
         }
-        if !self.has_saved_layer {
+        let (Some(layer), marker) = (self.saved_layer()?, Path::new(OWN_VAR_TMP)) else {
             return Ok(true);
-        }
-        let (layer, marker) = (
-            Dir::open(&self.directory.join(LAYER_DIR).join(UPPER_DIR), None)?,
-            Path::new(OWN_VAR_TMP),
-        );
+        };
         // Every start creates the marker's directory.
         if marker.parent().is_some_and(|parent| !layer.has(parent)) {
             layer.overwrite(marker)?;
@@ -178,3 +181,6 @@ impl Plan {
         Ok(layer.has(marker))
     }
 }
+
+#[cfg(test)]
+mod tests;

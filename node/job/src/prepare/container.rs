@@ -142,12 +142,6 @@ impl RunRequirements {
             .then(|| scratch::file_bytes_max(context));
         let cwd = Path::new(plan.cwd.as_deref().unwrap_or(oci::WORKSPACE));
         let (inputs, checkpoints) = (self.inputs(cwd)?, self.checkpoints(cwd)?);
-        plan.outputs = self
-            .job
-            .outputs
-            .iter()
-            .map(|output| normal(&cwd.join(&output.path)))
-            .collect();
         plan.binds = [
             vec![Bind::new(cache, oci::CACHE, true)],
             plan.binds,
@@ -198,7 +192,9 @@ impl RunRequirements {
         let root = self.root_mount();
         (plan.has_saved_layer, plan.saves_layer) = (root.is_some(), root.is_some_and(|root| root.writable));
         let home = self.variable("HOME").or(setup.overrides.get("HOME"));
-        let fits_passwd = |home: &&String| home.starts_with('/') && !home.contains([':', '\n']);
+        let fits_passwd = |home: &&String| {
+            home.starts_with('/') && home.len() < nix::libc::PATH_MAX as usize && !home.contains([':', '\n'])
+        };
         plan.home = Some(
             home.filter(fits_passwd)
                 .map_or(oci::WORKSPACE, String::as_str)

@@ -10,6 +10,22 @@ use holdfast_proto::volume::{NewSnapshot, SaveReport, VolumeAction, VolumeKind, 
 use super::words::Words;
 use super::world::World;
 
+fn shard(world: &mut World, words: &Words, mib: u64) -> Shard {
+    Shard {
+        rank: 0,
+        root: Chunk {
+            digest: Digest([world.machine.state().applied.index as u8; 32]),
+            bytes: 1,
+        },
+        bytes: mib << 20,
+        holders: words
+            .list("holders")
+            .into_iter()
+            .map(|label| world.node(label))
+            .collect(),
+    }
+}
+
 /// Targets blue's workspace `dev` by default. `snapshot` is a position in its list.
 pub(super) fn command(world: &mut World, words: &Words) -> Result<Command, String> {
     let kind = serde_json::from_value(words.opt("kind").unwrap_or("workspace").into()).unwrap();
@@ -25,19 +41,7 @@ pub(super) fn command(world: &mut World, words: &Words) -> Result<Command, Strin
         .ok()
         .map(|at| volume().files.list.get(at as usize).map_or(at, |found| found.id));
     let snapshot = words.number("mib").ok().map(|mib| NewSnapshot {
-        shard: Shard {
-            rank: 0,
-            root: Chunk {
-                digest: Digest([state.applied.index as u8; 32]),
-                bytes: 1,
-            },
-            bytes: mib << 20,
-            holders: words
-                .list("holders")
-                .into_iter()
-                .map(|label| world.node(label))
-                .collect(),
-        },
+        shard: shard(world, words, mib),
         parent: chosen.or(volume().status.head),
         shared_bytes: 0,
     });

@@ -25,10 +25,13 @@ const CHANGES_FILE: &str = "holdfast/driver-changes.json";
 const MOUNT_POINTS_FILE: &str = "holdfast/driver-files.json";
 /// Hooks edit existing files only here, so only these are read beforehand.
 const CONFIGURATION: &str = "etc";
-/// The most content that is read beforehand.
+/// The most that is read beforehand of files, and of symlinks. This runs outside the lease's cgroup.
 const BACKUP_BYTES_MAX: u64 = 8 << 20;
 /// Fits those backups, in hexadecimal.
 const LIST_BYTES_MAX: u64 = 4 * BACKUP_BYTES_MAX;
+/// Bound the work that a forged list causes. NVIDIA's hooks make about 100 changes, and a linker cache has 100 KiB.
+const CHANGES_MAX: usize = 1_024;
+const CHANGED_BYTES_MAX: u64 = 2 << 20;
 const LINKER_CONFIGURATION: &str = "etc/ld.so.conf.d";
 /// NVIDIA's hooks append a random number to these. They identify the files of a layer that has no list of changes.
 const LINKER_PREFIXES: [&str; 3] = ["00-compat-", "00-nvcr-", "zz-nvcr-"];
@@ -97,7 +100,7 @@ fn content(layer: &Dir, path: &Path) -> Option<Content> {
         FileType::Directory => Some(Content::Directory),
         FileType::Symlink => layer.read_link(path).map(Content::Link),
         FileType::CharacterDevice if stat.st_rdev == 0 => Some(Content::Whiteout),
-        _ => read(layer, path, LIST_BYTES_MAX).map(|data| Content::of_file(&data)),
+        _ => read(layer, path, CHANGED_BYTES_MAX).map(|data| Content::of_file(&data)),
     }
 }
 
@@ -147,12 +150,14 @@ impl Backup {
 impl Baseline {
     pub(super) fn read(upper: &Path) -> io::Result<Self> {
         let (layer, hasher) = (Dir::open(upper, None)?, RandomState::new());
-        let (mut backups, mut bytes_left) = (HashMap::new(), BACKUP_BYTES_MAX);
+        let (mut backups, mut bytes_left, mut link_bytes) = (HashMap::new(), BACKUP_BYTES_MAX, 0);
         scan(upper, |path, kind| {
-            let backup = if kind.is_symlink() {
-                layer.read_link(&path).map(Backup::Link)
+            let backup = if kind.is_symlink() && link_bytes < BACKUP_BYTES_MAX {
+                let target = layer.read_link(&path);
+                link_bytes += target.as_ref().map_or(0, |target| target.as_os_str().len() as u64);
+                target.map(Backup::Link)
             } else if kind.is_file() && path.starts_with(CONFIGURATION) {
-                read(&layer, &path, bytes_left).map(|data| {
+                read(&layer, &path, bytes_left.min(CHANGED_BYTES_MAX)).map(|data| {
                     bytes_left -= data.len() as u64;
                     Backup::File { hex: hex::encode(data) }
                 })
@@ -196,7 +201,9 @@ fn remove(layer: &Dir, path: &Path, flags: AtFlags) -> io::Result<()> {
 
 fn list<T: serde::de::DeserializeOwned>(layer: &Dir, name: &str) -> Vec<T> {
     let text = read(layer, name.as_ref(), LIST_BYTES_MAX).unwrap_or_default();
-    serde_json::from_slice(&text).unwrap_or_default()
+    let mut entries: Vec<T> = serde_json::from_slice(&text).unwrap_or_default();
+    entries.truncate(CHANGES_MAX);
+    entries
 }
 
 fn is_from_linker_hook(name: &OsStr) -> bool {

@@ -52,10 +52,11 @@ pub(super) fn set_home(uid: u32, home: &str) -> io::Result<()> {
 }
 
 fn with_home(passwd: &[u8], uid: u32, home: &str) -> Vec<u8> {
-    let uid = uid.to_string();
+    // As `getpwuid` does, take the first entry.
+    let mut uid = Some(uid.to_string());
     let lines = passwd.split(|byte| *byte == b'\n').map(|line| {
         let mut fields: Vec<_> = line.split(|byte| *byte == b':').collect();
-        if fields.len() > HOME_FIELD && fields[UID_FIELD] == uid.as_bytes() {
+        if fields.len() > HOME_FIELD && uid.take_if(|uid| fields[UID_FIELD] == uid.as_bytes()).is_some() {
             fields[HOME_FIELD] = home.as_bytes();
         }
         fields.join(&b':')
@@ -69,8 +70,8 @@ mod tests {
 
     #[test]
     fn only_the_users_home_changes() {
-        let passwd = b"root:x:0:0:R\xe9:/root:/bin/bash\nbroken\napp:x:10:0::/root:/bin/sh\n";
-        let edited = b"root:x:0:0:R\xe9:/workspace:/bin/bash\nbroken\napp:x:10:0::/root:/bin/sh\n";
+        let passwd = b"root:x:0:0:R\xe9:/root:/bin/bash\nbroken\ntoor:x:0:0::/root:/bin/sh\n";
+        let edited = b"root:x:0:0:R\xe9:/workspace:/bin/bash\nbroken\ntoor:x:0:0::/root:/bin/sh\n";
         assert_eq!(with_home(passwd, 0, "/workspace"), edited);
         assert_eq!(with_home(passwd, 7, "/workspace"), passwd);
     }
