@@ -182,6 +182,11 @@ fn create_group(spec: &Spec, setup: &Setup) -> Group {
     group
 }
 
+fn missing_isolation(group: &Group, namespace: Namespace) -> Vec<String> {
+    let pid_namespace = (namespace == Namespace::None).then(|| "PID namespace".into());
+    group.missing.iter().cloned().chain(pid_namespace).collect()
+}
+
 impl Supervisor {
     fn prepare(dir: &Path, spec: Spec, setup: Setup, ready_pipe: File) -> Result<Self, SuperviseError> {
         setsid().map_err(os("create a session"))?;
@@ -225,8 +230,7 @@ impl Supervisor {
         let identity = identity(&spec, me, guard.as_raw(), nonce, namespace, &group);
         record::write_atomic(dir, record::IDENTITY_FILE, &identity).map_err(system("write the identity"))?;
 
-        let mut missing = group.missing.clone();
-        missing.extend((namespace == Namespace::None).then(|| "PID namespace".into()));
+        let missing = missing_isolation(&group, namespace);
         Ok(Self {
             dir: dir.to_owned(),
             lifecycle: Lifecycle::new(&spec),

@@ -35,7 +35,10 @@ ROWS = {
     "Process 1 is hidden": r".*/commands: pid 1",
     "On one node, the host name is `127.0.0.1`": r".*/(names: (own address|reverse lookup)|commands: hostname -i)",
     "`ssh` exits with 137 for a killed command": r"request/killed command",
-    "SSH does not compress, and does not notice a closed pipe": r"request/(compression|closed pipe)",
+    "An SSH command gets SIGHUP when its connection closes": r"request/disconnect",
+    "The end of a terminal's input is Ctrl-D": r"request/end of a terminal's input",
+    "A client's locale applies only if the workload has it": r"request/missing locale",
+    "SSH has no compression or `break`, and does not notice a closed pipe": r"request/(compression|closed pipe)",
 }
 # Podman sets the first two, PAM the third, and Python the last if LANG is unset.
 NOT_DOCKERS = r"(job|image's command)/variables: (container|TERM)|.*/variables: (MOTD_SHOWN|LC_CTYPE)"
@@ -79,6 +82,10 @@ REQUESTS = {
     "multiplexing": "ssh -fMN -S master box; ssh -S master box echo shared; ssh -S master -O exit box 2>/dev/null",
     "compression": "ssh -vC box true 2>&1 | grep -o 'compression: [a-z]*' | sort -u",
     "closed pipe": "timeout 3 ssh -F $CONFIG box yes | head -n 1; echo ${PIPESTATUS[0]}",
+    "disconnect": "mkfifo up.pipe; command ssh -F $CONFIG box 'echo; exec sleep 62' >up.pipe & read <up.pipe; kill $!; "
+    "ssh box \"sleep 2; pkill -c -xf 'sleep 62'\"",
+    "end of a terminal's input": "ssh -tt box timeout --foreground 3 cat",
+    "missing locale": "ssh -o SetEnv=LC_TIME=xx_XX box 'echo $LC_TIME'",
     "unknown subsystem": "ssh -s box nothing",
 }
 

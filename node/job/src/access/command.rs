@@ -20,6 +20,7 @@ use nix::sys::signal::Signal;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, Interest};
 use tokio::net::UnixStream;
 use tokio::net::unix::pipe;
+use tokio::process::{ChildStderr, ChildStdout};
 use tokio::sync::mpsc::{Receiver, Sender};
 use tokio::sync::watch;
 
@@ -59,6 +60,27 @@ impl Drop for Helper {
     }
 }
 
+/// Starts a helper, and returns its output and its exit code. `slot` is held until it exits.
+fn spawn(
+    mut command: std::process::Command,
+    slot: impl Send + 'static,
+) -> io::Result<(ChildStdout, ChildStderr, watch::Receiver<Option<u8>>)> {
+    command.stdout(Stdio::piped()).stderr(Stdio::piped());
+    let mut child = tokio::process::Command::from(command).spawn()?;
+    let (stdout, stderr) = child
+        .stdout
+        .take()
+        .zip(child.stderr.take())
+        .ok_or(io::ErrorKind::BrokenPipe)?;
+    let (set_exit, exit) = watch::channel(None);
+    tokio::spawn(async move {
+        let code = child.wait().await.ok().and_then(|status| status.code());
+        set_exit.send_replace(Some(code.map_or(KILLED, |code| code as u8)));
+        drop(slot);
+    });
+    Ok((stdout, stderr, exit))
+}
+
 pub(super) async fn run(
     context: &Arc<JobContext>,
     commands: &Commands,
@@ -86,19 +108,8 @@ pub(super) async fn run(
         socket: UnixStream::from_std(socket)?,
         sends_sighup,
     };
-    command.stdout(Stdio::piped()).stderr(Stdio::piped());
-    let mut child = tokio::process::Command::from(command).spawn()?;
-    let (stdout, stderr) = child
-        .stdout
-        .take()
-        .zip(child.stderr.take())
-        .ok_or(io::ErrorKind::BrokenPipe)?;
-    let ((set_exit, mut exit), (_running, never_exits)) = (watch::channel(None), watch::channel(None));
-    tokio::spawn(async move {
-        let code = child.wait().await.ok().and_then(|status| status.code());
-        set_exit.send_replace(Some(code.map_or(KILLED, |code| code as u8)));
-        drop(slot);
-    });
+    let (stdout, stderr, mut exit) = spawn(command, slot)?;
+    let (_running, never_exits) = watch::channel(None);
     let streams = helper
         .socket
         .async_io(Interest::READABLE, || Streams::receive(&helper.socket))
@@ -146,18 +157,23 @@ pub(super) async fn run(
         } => never,
     };
     if session.reports_signal {
-        // A helper that was killed with the workload reports nothing.
-        let number = helper.socket.read_u8().await.unwrap_or(0);
-        if let Ok(signal) = Signal::try_from(i32::from(number)) {
-            let name = signal.as_str().trim_start_matches("SIG").to_owned();
-            drop(
-                output
-                    .send(Frame::Control(Control::Ssh(SshRequest::Signal(name))))
-                    .await,
-            );
-        }
+        report_signal(&mut helper, output).await;
     }
     Ok(code)
+}
+
+/// Sends the name of the signal that killed the command, if one did.
+async fn report_signal(helper: &mut Helper, output: &Sender<Frame>) {
+    // A helper that was killed with the workload reports nothing.
+    let number = helper.socket.read_u8().await.unwrap_or(0);
+    if let Ok(signal) = Signal::try_from(i32::from(number)) {
+        let name = signal.as_str().trim_start_matches("SIG").to_owned();
+        drop(
+            output
+                .send(Frame::Control(Control::Ssh(SshRequest::Signal(name))))
+                .await,
+        );
+    }
 }
 
 /// Sets the terminal's modes, and then lets the shell continue.
