@@ -334,6 +334,10 @@ def test_installing_an_entry_changes_no_other_host(user):
         assert (target.read_bytes(), target.stat().st_mode & 0o777, config.is_symlink()) == (once, 0o400, True)
         assert settings(config) == settings("before")
         user.sh(f"command ssh -F {config} box true")
+    included.write_text("Host box\n  HostName mine.test\n")
+    for own in (f"Include {included}\n", "Match originalhost box\n  HostName mine.test\n"):
+        target.write_text(own)
+        assert b"hides your own `Host box`" in user.cli("ssh-config", "box", "--install").stderr
     for own, is_warned in ((defaults, True), (b"Host work\n  User me\n", False)):
         target.write_bytes(own)
         assert (b"--install" in user.cli("ssh-config", "box").stderr) == is_warned

@@ -97,7 +97,14 @@ impl UserConfig {
 
     /// Whether the user has an entry that leads from this name to a machine of their own.
     pub(super) fn names_another_host(&self, name: &str) -> bool {
-        let lines = Vec::from_iter(self.own.split(|byte| *byte == b'\n'));
+        // Only OpenSSH follows `Include` and `Match`, but it may not be installed.
+        let evaluated = evaluate(&self.own, name).map(|settings| {
+            let is_default = |line: &&str| line.strip_prefix("hostname ") == Some(&name.to_lowercase());
+            let settings = Vec::from_iter(settings.lines().filter(|line| !is_default(line)));
+            format!("\nHost {name}\n{}", settings.join("\n"))
+        });
+        let config = [&self.own, evaluated.unwrap_or_default().as_bytes()].concat();
+        let lines = Vec::from_iter(config.split(|byte| *byte == b'\n'));
         lines.chunk_by(|_, next| !starts_section(next)).any(|section| {
             let settings = Vec::from_iter(section.iter().map(|line| words(line)));
             let has = |wanted: &str, test: &dyn Fn(&str) -> bool| {
@@ -174,26 +181,28 @@ pub(super) fn replace_private(path: &Path, bytes: &[u8]) -> io::Result<()> {
     Ok(())
 }
 
+/// Returns the settings that OpenSSH finds for a host in a configuration.
+fn evaluate(config: &[u8], host: &str) -> Option<String> {
+    let mut file = tempfile::NamedTempFile::new().ok()?;
+    file.write_all(config).ok()?;
+    let file = file.into_temp_path();
+    let mut ssh = Command::new("ssh");
+    let printed = ssh
+        .arg("-GF")
+        .arg(&file)
+        .args(["--", host])
+        .stdin(Stdio::null())
+        .output()
+        .ok()?;
+    String::from_utf8(printed.stdout).ok()
+}
+
 /// Asks OpenSSH which setting of an entry would be overridden if it were appended to a file.
 pub(super) fn overridden(path: &Path, host: &str, entry: &str) -> Option<String> {
     let existing = read(path).ok().filter(|bytes| !bytes.is_empty())?;
-    let evaluate = |config: &[u8]| {
-        let mut file = tempfile::NamedTempFile::new().ok()?;
-        file.write_all(config).ok()?;
-        let file = file.into_temp_path();
-        let mut ssh = Command::new("ssh");
-        let printed = ssh
-            .arg("-GF")
-            .arg(&file)
-            .args(["--", host])
-            .stdin(Stdio::null())
-            .output()
-            .ok()?;
-        String::from_utf8(printed.stdout).ok()
-    };
     let (alone, appended) = (
-        evaluate(entry.as_bytes())?,
-        evaluate(&[&existing, &b"\n"[..], entry.as_bytes()].concat())?,
+        evaluate(entry.as_bytes(), host)?,
+        evaluate(&[&existing, &b"\n"[..], entry.as_bytes()].concat(), host)?,
     );
     let changed = appended.lines().filter(|line| alone.lines().all(|own| own != *line));
     changed
