@@ -234,6 +234,7 @@ impl Supervisor {
         Ok(Self {
             dir: dir.to_owned(),
             lifecycle: Lifecycle::new(&spec),
+            shutdown: Shutdown::open(dir, &spec).map_err(system("open the shutdown pipe"))?,
             pause: PauseServer::bind(dir, &group).map_err(system("bind the pause socket"))?,
             spec,
             tree: ProcessTree {
@@ -259,7 +260,6 @@ impl Supervisor {
             launch_error: None,
             termination: None,
             holds: Holds::default(),
-            shutdown: Shutdown::open(dir).map_err(system("open the shutdown pipe"))?,
             sweep_backoff_ms: 0,
             oom: OomWatch::default(),
             progress: Recorder::create(dir),

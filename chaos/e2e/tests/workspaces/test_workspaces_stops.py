@@ -46,6 +46,10 @@ DETACHED = {
 GUARDED = 'grep -q "Holdfast workspace" "$(command -v shutdown)" && shutdown'
 
 
+# The script's own output is discarded, so a message can only have come through the terminal.
+WARNED = "/usr/local/bin/shutdown +9 >/dev/null; sleep 1; /usr/local/bin/shutdown"
+
+
 @pytest.fixture(scope="module")
 def cluster():
     with Cluster() as cluster:
@@ -172,6 +176,17 @@ def test_shutdown_stops_a_workspace_gently(create, kind):
     assert saves(dev) == {"other": "1"}
     copy = dev.tenant.cli("run", "1xh100", "--for=1m", "--yes", "--from=dev", "--", "sh", "-c", GUARDED)
     assert b"only a workspace" in copy.stdout + copy.stderr
+
+
+def test_a_move_during_the_grace_period_does_not_undo_a_shutdown(tenant, image_archive):
+    (dev := Workspace(tenant)).do("create", "1xh100", "--image", image_archive, "--grace=60s")
+    saver = "trap 'sleep 8; exit' TERM; touch /tmp/ready; while :; do sleep 1; done"
+    dev.sh(f'setsid sh -c "{saver}" >/dev/null 2>&1 & until [ -e /tmp/ready ]; do sleep 0.1; done')
+    assert b"shutdown was run" in tenant.cli("exec", "-t", "dev", "--", "sh", "-c", WARNED).stdout
+    tenant.ok("lease", "migrate", "dev")
+    assert dev.reaches("stopped")["lease"]["epoch"] == 2
+    dev.do("start")
+    assert dev.sh("sleep 2; echo running") == "running\n"
 
 
 @pytest.mark.parametrize("kill", ["pkill sh", "kill -9 -1"])

@@ -1,16 +1,19 @@
 //! The supervisor's side of a workspace's `shutdown` command, a script that writes its request to a named pipe.
 
 use std::fs::{File, OpenOptions};
-use std::io::{self, Read};
+use std::io::{self, Read, Write};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
+use holdfast_base::tree::Dir;
 use nix::libc;
 use nix::mount::{MsFlags, mount};
 use nix::unistd::{AccessFlags, access};
 
 use super::lifecycle::Phase;
+use super::setup::{LAYER_DIR, UPPER_DIR};
+use super::spec::Spec;
 
 /// The names of the script.
 pub const COMMANDS: [&str; 4] = ["shutdown", "poweroff", "halt", "reboot"];
@@ -20,6 +23,9 @@ pub const TREE: &str = "public/power";
 pub const BIN: &str = "usr/local/bin";
 /// In a workspace's run directory. Each line is a delay in minutes, or `cancel`.
 pub const PIPE: &str = "public/shutdown";
+/// In a workspace's layer: the lease that was last shut down. Snapshots carry it, so a move during the grace period does not
+/// undo the request.
+const MARKER: &str = "holdfast/shut-down";
 const HOST_DIRECTORIES: [&str; 6] = [
     "/usr/local/sbin",
     "/usr/local/bin",
@@ -28,6 +34,14 @@ const HOST_DIRECTORIES: [&str; 6] = [
     "/sbin",
     "/bin",
 ];
+
+fn layer(run_dir: &Path) -> io::Result<Dir> {
+    Dir::open(&run_dir.join(LAYER_DIR).join(UPPER_DIR), None)
+}
+
+fn lease(spec: &Spec) -> &str {
+    spec.env.get("HOLDFAST_LEASE").unwrap_or(&spec.run)
+}
 
 /// The state of a run's `shutdown`.
 #[derive(Debug, Default)]
@@ -39,7 +53,7 @@ pub(super) struct Shutdown {
 }
 
 impl Shutdown {
-    pub(super) fn open(run_dir: &Path) -> io::Result<Self> {
+    pub(super) fn open(run_dir: &Path, spec: &Spec) -> io::Result<Self> {
         // Also for writing, so that the pipe does not end when a command closes it.
         let mut options = OpenOptions::new();
         let options = options.read(true).write(true).custom_flags(libc::O_NONBLOCK);
@@ -47,10 +61,19 @@ impl Shutdown {
             Err(error) if error.kind() == io::ErrorKind::NotFound => None,
             opened => Some(opened?),
         };
+        let marked = || io::read_to_string(layer(run_dir)?.read(MARKER.as_ref())?.take(libc::PIPE_BUF as u64));
+        let is_repeated = pipe.is_some() && marked().is_ok_and(|marked| marked == lease(spec));
         Ok(Self {
             pipe,
-            ..Self::default()
+            at_ms: is_repeated.then_some(0),
+            has_begun: false,
         })
+    }
+
+    pub(super) fn begin(&mut self, run_dir: &Path, spec: &Spec) {
+        self.has_begun = true;
+        // The disk may be full; the stop matters more.
+        let _ = layer(run_dir).and_then(|layer| layer.overwrite(MARKER.as_ref())?.write_all(lease(spec).as_bytes()));
     }
 
     pub(super) fn fd(&self) -> Option<BorrowedFd<'_>> {
@@ -118,8 +141,6 @@ pub(super) fn cover_host_commands(run_dir: &Path, is_container: bool) -> io::Res
 
 #[cfg(test)]
 mod tests {
-    use std::io::Write;
-
     use super::*;
 
     #[test]

@@ -28,7 +28,7 @@ impl Supervisor {
         let now = clock::boot_ms();
         self.shutdown.read(now);
         if self.shutdown.due_ms(self.lifecycle.phase()).is_some_and(|at| now >= at) {
-            self.shutdown.has_begun = true;
+            self.shutdown.begin(&self.dir, &self.spec);
             self.streams.report("holdfast: stopping, because `shutdown` was run\n");
             let action = self.lifecycle.complete(now);
             self.perform(action);

@@ -42,5 +42,9 @@ cancel) message='Any scheduled shutdown is cancelled.' ;;
 *[1-9]*) message="The workspace stops in $request min; shutdown -c cancels that." ;;
 *) message='The workspace is stopping.' ;;
 esac
+# Only a container has terminals of its own. One that is paused must not delay the request.
+[ "$pipe" != /holdfast/shutdown ] || for terminal in /dev/pts/[0-9]*; do
+    [ ! -w "$terminal" ] || printf '\r\nholdfast: %s was run. %s\r\n' "$name" "$message" 2>/dev/null >"$terminal" &
+done
 echo "$request" >"$pipe" || exit
 echo "$message"
