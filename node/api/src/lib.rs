@@ -89,6 +89,7 @@ pub mod sign_in;
 pub mod source;
 mod ssh;
 pub mod state;
+mod stop_reason;
 mod storage;
 #[doc(hidden)]
 pub mod storefront;

@@ -2,7 +2,7 @@
 
 mod image;
 pub(crate) mod lifecycle;
-pub(crate) mod view;
+mod view;
 
 use axum::extract::{FromRequestParts, Path, Query, State};
 use axum::http::StatusCode;

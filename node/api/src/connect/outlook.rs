@@ -8,7 +8,7 @@ use holdfast_proto::time::{Span, Timestamp};
 use holdfast_storage::machine::State;
 use holdfast_storage::machine::state::Lease;
 
-use crate::workspace::view::stopped_because;
+use crate::stop_reason::stopped_because;
 
 /// A terminal is warned when this much time is left.
 const WARNINGS: [Span; 3] = [Span::seconds(15 * 60), Span::seconds(5 * 60), Span::seconds(60)];

@@ -3,17 +3,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use holdfast_base::gpus::percent;
-use holdfast_client::history::end_sentence;
 use holdfast_client::wire::lease::{LeaseOrder, LeaseView};
 use holdfast_client::wire::options::LeaseRequest;
 use holdfast_client::wire::workspace::{RestartView, RollbackView, SnapshotView, VolumeState, VolumeView};
-use holdfast_proto::billing::account::Cause;
 use holdfast_proto::checkpoint::ShardedCheckpoint;
 use holdfast_proto::fields::Entity;
 use holdfast_proto::id::{LeaseId, Name, TenantId};
 use holdfast_proto::image::Image;
-use holdfast_proto::job::IDLE_COMMAND;
-use holdfast_proto::lease::{EndReason, LeaseStatus};
+use holdfast_proto::lease::LeaseStatus;
 use holdfast_proto::node::{NodeRole, NodeStatus};
 use holdfast_proto::time::Timestamp;
 use holdfast_proto::volume::{FINAL, OLD_IMAGE, RECOVERED, VolumeKind};
@@ -24,6 +21,7 @@ use crate::account::notice;
 use crate::auth::Caller;
 use crate::event::redact::{is_entitled, redact_start};
 use crate::read::Reading;
+use crate::stop_reason::{past_cause, stopped_because};
 use crate::volume::{Defaults, age, node_name, unsaved};
 use crate::{Api, archive, body, lease, link};
 
@@ -191,17 +189,6 @@ fn left_behind(volume: VolumeRef<'_>) -> Option<String> {
     ))
 }
 
-/// Words the cause of a stop so that it stays true after a payment or a cleanup.
-fn past_cause(cause: Cause) -> String {
-    match cause {
-        Cause::Funds => "the tenant's funds ran out".to_owned(),
-        Cause::Budget => "a monthly budget was spent".to_owned(),
-        Cause::Suspended => "the tenant was suspended".to_owned(),
-        Cause::Storage => "the tenant went over its storage quota".to_owned(),
-        cause => cause.to_string(),
-    }
-}
-
 fn rollback(state: &State, volume: VolumeRef<'_>) -> Option<RollbackView> {
     volume.status.rollback.map(|lost| RollbackView {
         node: node_name(state, lost.node),
@@ -247,26 +234,6 @@ fn gpus(state: &State, lease: Option<&LeaseView>, next: Option<&LeaseOrder>) -> 
         0 => "none".to_owned(),
         _ if models.is_empty() => format!("{count}xany{share}"),
         _ => format!("{count}x{models}{share}"),
-    })
-}
-
-/// Says why a lease has ended, or is ending.
-pub(crate) fn stopped_because(state: &State, lease: &LeaseView) -> Option<String> {
-    let warned = state.lease_fields(lease.id).idle_warned.filter(|at| at.0 > 0);
-    let idle = warned.zip(state.health_policy().idle_release_ms);
-    let was_idle = idle.is_some_and(|(warned, wait_ms)| Timestamp(lease.since_ms).since(warned).0 >= wait_ms);
-    Some(match lease.end_reason? {
-        _ if let Some(notice) = notice::attach(state, lease.clone()).notice => past_cause(notice.cause),
-        EndReason::Released if was_idle => "its GPUs were idle".to_owned(),
-        EndReason::Released => "a stop was requested".to_owned(),
-        EndReason::Expired => "its lease expired".to_owned(),
-        EndReason::Completed if lease.command == IDLE_COMMAND => "`shutdown` was run inside it".to_owned(),
-        EndReason::Completed => "its main process exited".to_owned(),
-        EndReason::Failed if let Some(report) = lease.progress.as_ref().filter(|text| !text.is_empty()) => {
-            format!("failed: {report}")
-        }
-        EndReason::Failed if let Some(member) = lease.members.first() => format!("failed: {}", member.state),
-        reason => end_sentence(reason).to_owned(),
     })
 }
 
