@@ -284,7 +284,12 @@ where
                 Some(leader) if leader == self.me => {
                     self.propose_locally(envelope.clone(), bytes.len(), deadline_ms).await
                 }
-                Some(leader) => self.forward_proposal(leader, bytes.clone(), wait).await,
+                Some(leader) => {
+                    let forwarded = self.forward_proposal(leader, bytes.clone(), wait).await;
+                    // A transport may deliver a request again, to a node that has become the leader since.
+                    maybe_applied |= matches!(forwarded.0, AttemptResult::NotLeader(_));
+                    forwarded
+                }
                 None => (AttemptResult::NotLeader(None), None),
             };
             match attempt {
