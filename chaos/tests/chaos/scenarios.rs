@@ -153,10 +153,20 @@ fn heavy_packet_loss_does_not_duplicate_workloads() {
 
 #[test]
 fn workload_of_a_lost_node_resumes_from_a_checkpoint_in_another_zone() {
-    // Workloads are random, so not every node has one with a checkpoint.
+    // Workloads are random. A run without faults shows when one is between two checkpoints.
+    let log = run(12_000, &[], true).log;
+    let is_request = |(_, record): &&TimedEvent| matches!(record.event, Event::LeaseRequested { .. });
+    let began_ns = log.iter().find(is_request).unwrap().0;
+    let saves = log.iter().filter_map(|(at_ns, record)| match record.event {
+        Event::CheckpointCommitted { lease, .. } => Some((lease, (at_ns - began_ns) / 1_000_000)),
+        _ => None,
+    });
+    let saves = Vec::from_iter(saves);
+    let continues = |(lease, at_ms): &&(_, u64)| saves.iter().any(|later| later.0 == *lease && later.1 > at_ms + 400);
+    let at_ms = saves.iter().find(continues).expect("no workload saves twice").1 + 200;
     let mut runs = (0..3).map(|replica| {
         let (target, down_ms) = (Target::Replica(replica), 9_000);
-        let counts = run_checked(12_000, &[(3_000, Fault::PowerLoss { target, down_ms })]);
+        let counts = run_checked(12_000, &[(at_ms, Fault::PowerLoss { target, down_ms })]);
         assert!(counts.losses > 0 && counts.moves > 0, "{counts:?}");
         counts
     });

@@ -227,8 +227,8 @@ def test_a_session_has_sshds_variables_terminal_and_signals(box):
 
 def test_a_terminal_ends_with_its_input(box):
     for command in ("", "bash", "sh"):
-        output = box.sh(f"ssh -tt box {command}", b"sleep 1\necho $((6 * 7))!; (exit 3)\n", code=3).stdout
-        assert b"42!" in output and b"^@" not in output
+        output = box.sh(f"ssh -tt box {command}", b"sleep 1\necho $((6 * 7))%; (exit 3)\n", code=3).stdout
+        assert b"42%" in output and b"^@" not in output
     assert box.sh("ssh -tt box 'sleep 1; wc -c; wc -c'", b"abc").stdout == b"abc3\r\n0\r\n"
 
 

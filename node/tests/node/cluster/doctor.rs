@@ -115,7 +115,7 @@ async fn a_running_node_holds_its_ports_and_a_stopped_one_is_unreachable() {
     let running = report(&mut doctor).await;
     assert_eq!(
         running.to_string().matches("held by this machine's node").count(),
-        4,
+        5,
         "{running}"
     );
     assert_first(&running, "pytorch", "warning", "cannot run Python");
