@@ -2,10 +2,10 @@
 
 use std::fs::{self, Permissions};
 use std::io;
-use std::os::unix::fs::{PermissionsExt, chown};
+use std::os::unix::fs::{PermissionsExt, chown, symlink};
 use std::path::{Path, PathBuf};
 
-use holdfast_executor::supervisor::setup::Setup;
+use holdfast_executor::supervisor::setup::{Setup, WORKSPACE_VARIABLE};
 use holdfast_executor::supervisor::shutdown::{BIN, COMMANDS, PIPE, TREE};
 use nix::sys::stat::Mode;
 
@@ -16,7 +16,7 @@ use crate::oci::DEFAULT_PATH;
 const SCRIPT: &str = include_str!("shutdown.sh");
 
 impl RunRequirements {
-    /// Call it once the setup has its container and `PATH`.
+    /// Call it once the setup has its container, its home and `PATH`.
     pub(super) fn add_shutdown(&self, setup: &mut Setup) -> io::Result<()> {
         let (Some(root), run) = (self.root_mount(), &self.request.folder) else {
             return Ok(());
@@ -45,8 +45,16 @@ impl RunRequirements {
             // Any user of the workspace may stop it. The run's directory keeps the host's other users out.
             fs::set_permissions(run.join(PIPE), Permissions::from_mode(0o622))?;
         }
-        if self.job.image.is_none() {
-            // The host's own `shutdown` may be anywhere in `PATH`.
+        if self.is_containerized {
+            // `PATH` may lack /usr/local/bin, and always ends with this directory.
+            for (name, script) in COMMANDS.iter().zip(&scripts) {
+                let link = run.join(PUBLIC_DIR).join("bin").join(name);
+                if !link.is_symlink() {
+                    symlink(as_seen(script), link)?;
+                }
+            }
+        } else if !setup.overrides.contains_key(WORKSPACE_VARIABLE) {
+            // This daemon may be unable to mount the script over the host's own `shutdown`.
             let path = setup.overrides.get("PATH").or(self.variable("PATH"));
             let path = format!(
                 "{}:{}",
