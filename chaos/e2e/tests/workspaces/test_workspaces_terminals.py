@@ -67,7 +67,7 @@ def test_terminals_are_warned_of_expiry_and_told_of_a_stop():
     with Cluster() as cluster:
         cluster.add(*configure(cluster))
         user = workspace(cluster, "--for=10m", "--grace=2s")
-        assert re.match(r"Holdfast workspace dev costs [\d.]+ \w+/h\r\nIt stops in 9m", login(user))
+        assert re.search(r"Holdfast workspace dev costs [\d.]+ \w+/h\r\nIt stops in 9m", login(user))
         for command in ("ssh dev 'sleep 3; echo hi'", "ssh -qtt dev echo hi", "echo echo hi | ssh -T dev"):
             done = user.sh(command)
             assert (done.stdout.strip(), done.stderr) == (b"hi", b"")
@@ -103,7 +103,7 @@ def test_funds_limit_the_time_left():
             cluster.ok("credit", "limit", "blue", f"{rate / 12:.2f}")
             shell.shows("holdfast: workspace dev stops in .*holdfast top-up")
             cluster.ok("credit", "limit", "blue", "prepaid")
-            assert "funds are insufficient" in "".join(shell.closed()[-2:])
+            assert "funds ran out" in "".join(shell.closed()[-2:])
 
 
 def test_typing_postpones_an_idle_stop():

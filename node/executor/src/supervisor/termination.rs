@@ -22,6 +22,8 @@ use crate::procfs::ProcessStat;
 const SCAN_EVERY_MS: u64 = 100;
 /// A shell runs its trap only after the foreground command has ended. A short command gets this long to finish.
 const FOREGROUND_DELAY_MS: u64 = 1_000;
+/// How long a shell that was hung up keeps its terminal.
+const HANGUP_DELAY_MS: u64 = 1_000;
 
 /// Pid and start time.
 type ProcessId = (i32, u64);
@@ -58,6 +60,8 @@ pub(super) struct Termination {
     /// Stop signals that replace SIGTERM, by pid.
     signals: BTreeMap<i32, Signal>,
     signalled: BTreeSet<ProcessId>,
+    /// Processes that are due, and since when, but are above a shell that is exiting.
+    postponed: Vec<(ProcessId, u64)>,
     /// When `advance` is next due.
     pub(super) next_ms: u64,
 }
@@ -75,6 +79,7 @@ impl Termination {
             unheld: BTreeSet::new(),
             signals,
             signalled: BTreeSet::new(),
+            postponed: Vec::new(),
             next_ms: now_ms,
         };
         for pid in members.keys() {
@@ -113,7 +118,8 @@ impl Termination {
     pub(super) fn advance(&mut self, mut members: Members, holds: &mut Holds, now_ms: u64) {
         members.retain(|pid, _| !holds.is_exiting(*pid));
         let keepers = self.keepers(&members);
-        for id @ (pid, start_ticks) in self.take_due(&members, &keepers, now_ms) {
+        let due = self.take_due(&members, &keepers, now_ms);
+        for id @ (pid, start_ticks) in self.after_shells(due, &members, now_ms) {
             let (signal, known) = (self.signal_of(pid), self.original.get(&id).copied());
             // An interactive shell ignores SIGTERM. On a hangup it saves its history and exits.
             let is_interactive = known.unwrap_or_else(|| SignalProfile::read(pid, signal)).interactive;
@@ -125,6 +131,28 @@ impl Termination {
         }
         holds.retain(|pid| keepers.waiting.contains(&pid) || keepers.leaders.contains(&pid));
         self.next_ms = now_ms + SCAN_EVERY_MS;
+    }
+
+    /// Postpones the programs above a shell that is being hung up. If one closed the terminal or passed its own hangup
+    /// on, the second SIGHUP would kill Bash while it writes its history.
+    fn after_shells(&mut self, due: Vec<ProcessId>, members: &Members, now_ms: u64) -> Vec<ProcessId> {
+        let mut above = BTreeSet::new();
+        for (pid, stat) in members.iter().filter(|(_, stat)| stat.state != 'Z') {
+            let mut at = (*pid, stat.start_ticks);
+            let is_hung_up = self.signalled.contains(&at) && self.original.get(&at).is_some_and(|it| it.interactive);
+            while is_hung_up
+                && let Some(parent) = self.parents.get(&at)
+                && above.insert(*parent)
+            {
+                at = *parent;
+            }
+        }
+        // A script must not reach its next line.
+        above.retain(|id| self.original.get(id).is_some_and(|it| !it.shell || it.interactive));
+        self.postponed.extend(due.into_iter().map(|id| (id, now_ms)));
+        let is_ready =
+            |(id, since_ms): &mut (ProcessId, u64)| !above.contains(id) || now_ms >= *since_ms + HANGUP_DELAY_MS;
+        self.postponed.extract_if(.., is_ready).map(|(id, _)| id).collect()
     }
 
     /// Climbs from each process that still needs its terminal.

@@ -112,6 +112,21 @@ fn a_terminal_closes_after_its_work() {
 }
 
 #[test]
+fn a_terminal_outlasts_its_shell_by_at_most_a_second() {
+    let tree = [(2, GUARD, "handles"), (3, 2, "interactive on=3")];
+    for (later, now_ms, expected) in [
+        (&tree[..], 100, &[][..]),
+        (&tree[..1], 100, &[(2, 0)]),
+        (&tree, 1_000, &[(2, 0)]),
+    ] {
+        let mut stop = stop(&tree);
+        let due = stop.take_due(&members(&tree), &Keepers::default(), 0);
+        assert_eq!(stop.after_shells(due, &members(&tree), 0), [(3, 0)]);
+        assert_eq!(stop.after_shells(Vec::new(), &members(later), now_ms), expected);
+    }
+}
+
+#[test]
 fn a_session_leader_is_held_unless_the_work_waits_for_it() {
     for (leader, child, is_held) in [
         ("shell on=2", "handles on=2", true),
