@@ -129,7 +129,8 @@ impl Termination {
                 procfs::signal(pid, start_ticks, Signal::CONT);
             }
         }
-        holds.retain(|pid| keepers.waiting.contains(&pid) || keepers.leaders.contains(&pid));
+        let is_postponed = |pid| self.postponed.iter().any(|(id, _)| id.0 == pid);
+        holds.retain(|pid| keepers.waiting.contains(&pid) || keepers.leaders.contains(&pid) || is_postponed(pid));
         self.next_ms = now_ms + SCAN_EVERY_MS;
     }
 
