@@ -14,6 +14,7 @@ pub const TUNNEL_PORT: u16 = 7_499;
 /// A port of a node, by its use.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
+#[non_exhaustive]
 pub enum Port {
     /// The HTTPS API.
     Api(u16),
@@ -69,6 +70,7 @@ impl fmt::Display for Port {
 
 /// Another node's ports, for `join` and `doctor` to probe.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
 pub struct PeerPorts {
     /// Its name.
     pub label: Name,
@@ -76,6 +78,14 @@ pub struct PeerPorts {
     pub host: String,
     /// The ports on which it responds.
     pub ports: Vec<Port>,
+}
+
+impl PeerPorts {
+    /// Takes the fields in their order.
+    #[must_use]
+    pub fn new(label: Name, host: String, ports: Vec<Port>) -> Self {
+        Self { label, host, ports }
+    }
 }
 
 /// What keeps a gang's traffic from passing between two nodes.
@@ -117,11 +127,20 @@ impl fmt::Display for Blockage {
 /// A path from the reporting node to another that failed the test before a gang's start, and still fails it.
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
 pub struct BlockedPath {
     /// The other node.
     pub node: NodeId,
     /// What is blocked.
     pub blockage: Blockage,
+}
+
+impl BlockedPath {
+    /// Takes the fields in their order.
+    #[must_use]
+    pub fn new(node: NodeId, blockage: Blockage) -> Self {
+        Self { node, blockage }
+    }
 }
 
 /// The most paths that a node reports: one to each other rank of the largest gang.

@@ -133,6 +133,7 @@ pub struct Volume {
 /// The last change of a workspace's name.
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
 pub struct Renamed {
     /// Its log index. Earlier leases and events that have the new name are about another workspace.
     pub index: u64,
@@ -140,14 +141,31 @@ pub struct Renamed {
     pub first_name: Name,
 }
 
+impl Renamed {
+    /// Takes the fields in their order.
+    #[must_use]
+    pub fn new(index: u64, first_name: Name) -> Self {
+        Self { index, first_name }
+    }
+}
+
 /// An image that a workspace had.
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
 pub struct OtherImage {
     /// See [`Volume::image_id`].
     pub id: Option<u64>,
     /// Unset if it had none.
     pub image: Option<Image>,
+}
+
+impl OtherImage {
+    /// Takes the fields in their order.
+    #[must_use]
+    pub fn new(id: Option<u64>, image: Option<Image>) -> Self {
+        Self { id, image }
+    }
 }
 
 impl Volume {

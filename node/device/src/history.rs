@@ -21,6 +21,7 @@ const HANGS_MAX: f64 = 3.0;
 
 /// Something that went wrong on a GPU.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
 pub enum Incident {
     /// It was taken out of service.
     Fault { xid: Option<u32>, reason: String },

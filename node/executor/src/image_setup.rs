@@ -14,6 +14,7 @@ pub(crate) const IMAGE_MOUNT: &str = "image";
 /// The steps for one container.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
+#[non_exhaustive]
 pub struct ImageSetup {
     /// Overlays to mount in the bundle, beside the root.
     pub overlays: Vec<Overlay>,
@@ -43,6 +44,7 @@ impl ImageSetup {
 
 /// A directory of a run, laid over read-only ones.
 #[derive(Debug, Clone, Serialize, Deserialize)]
+#[non_exhaustive]
 pub struct Overlay {
     /// Its mount point in the bundle, and its work directory beside the root's.
     pub name: String,

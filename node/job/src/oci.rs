@@ -175,12 +175,11 @@ impl Plan {
         extras.stop_signal = self.stop_signal;
         if self.image.is_some() {
             let has_driver_files = !self.devices.hooks.is_empty() || !self.devices.mounts.is_empty();
-            config[ImageSetup::KEY] = json!(ImageSetup {
-                overlays: overlays.into_iter().map(|(_, overlay)| overlay).collect(),
-                home: self.home.clone(),
-                has_saved_layer: self.has_saved_layer,
-                records_driver_files: self.saves_layer && has_driver_files,
-            });
+            let mut setup = ImageSetup::default();
+            setup.overlays = overlays.into_iter().map(|(_, overlay)| overlay).collect();
+            (setup.home, setup.has_saved_layer) = (self.home.clone(), self.has_saved_layer);
+            setup.records_driver_files = self.saves_layer && has_driver_files;
+            config[ImageSetup::KEY] = json!(setup);
         }
         let table = format!("holdfast-{}-{:016x}", self.name, host.entropy.random_u64());
         self.network.plan(&self.attempt, table, &mut extras)?;

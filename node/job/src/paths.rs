@@ -129,13 +129,7 @@ impl Paths {
         let Some((path, blockage)) = failing.iter().find(|(path, _)| members.contains(&path.node)) else {
             return Ok(());
         };
-        let problem = state.describe_path(
-            context.node,
-            BlockedPath {
-                node: path.node,
-                blockage: *blockage,
-            },
-        );
+        let problem = state.describe_path(context.node, BlockedPath::new(path.node, *blockage));
         tracing::warn!(problem, "a gang cannot start");
         self.blocked.send_modify(|blocked| {
             for (path, blockage) in failing {
@@ -255,10 +249,9 @@ pub(crate) async fn run(context: Arc<JobContext>, paths: Arc<Paths>, host: watch
     let report = async {
         while changes.changed().await.is_ok() {
             let blocked = changes.borrow_and_update();
-            let found = blocked.values().map(|(path, blockage)| BlockedPath {
-                node: path.node,
-                blockage: *blockage,
-            });
+            let found = blocked
+                .values()
+                .map(|(path, blockage)| BlockedPath::new(path.node, *blockage));
             let found = Vec::from_iter(found.take(BLOCKED_PATHS_MAX));
             drop(blocked);
             host.send_if_modified(|host| std::mem::replace(&mut host.blocked_paths, found.clone()) != found);

@@ -93,11 +93,7 @@ impl State {
                 daemon.map(|daemon| Port::Tunnel(Port::probe_vni(id, daemon))),
             );
             ports.retain(|port| role != NodeRole::Witness || !matches!(port, Port::Tunnel(_) | Port::Rendezvous(_)));
-            PeerPorts {
-                label: peer.spec.label.clone(),
-                host: peer.spec.address.host.clone(),
-                ports,
-            }
+            PeerPorts::new(peer.spec.label.clone(), peer.spec.address.host.clone(), ports)
         });
         ports.collect()
     }

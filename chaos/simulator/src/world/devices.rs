@@ -100,10 +100,7 @@ async fn report_containers(node: NodeId, incarnation: Incarnation, live: LiveRep
     host.containers.get_or_insert_default().image_problem = host.rdma_problem.clone();
     if let Some(peer) = peer {
         let mut blocked = host.clone();
-        blocked.blocked_paths.push(BlockedPath {
-            node: peer,
-            blockage: Blockage::Tunnel,
-        });
+        blocked.blocked_paths.push(BlockedPath::new(peer, Blockage::Tunnel));
         report_host(node, incarnation, blocked, &live, &*propose).await;
     }
     report_host(node, incarnation, host, &live, &*propose).await;

@@ -163,11 +163,11 @@ fn recovered(volume: VolumeRef<'_>) -> Vec<u64> {
 
 fn restart(state: &State, volume: VolumeRef<'_>) -> Option<RestartView> {
     let last = volume.status.interruption.as_ref()?;
-    Some(RestartView {
-        at_ms: last.restarted?.0,
-        cause: state.describe_interruption(last),
-        files_from_ms: last.files_from.map(|from| from.0),
-    })
+    Some(RestartView::new(
+        last.restarted?.0,
+        state.describe_interruption(last),
+        last.files_from.map(|from| from.0),
+    ))
 }
 
 /// Says what a change of image has left behind, until the first stop on the new image.

@@ -479,7 +479,7 @@ async fn stop(target: &Target, detach: bool, client: &Client, console: &mut Cons
 
 async fn rename(target: &Target, name: Name, client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {
     wait::until(target, |view| !is_stopping(view), client, console).await?;
-    let request = RenameOrder { name: name.clone() };
+    let request = RenameOrder::new(name.clone());
     client
         .command::<Applied>(Method::POST, &target.path(KIND, "/rename"), &request)
         .await?;

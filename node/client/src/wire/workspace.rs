@@ -141,9 +141,18 @@ pub struct CopyOrder {
 /// A workspace's new name.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
+#[non_exhaustive]
 pub struct RenameOrder {
     /// Unique among the tenant's workspaces and volumes.
     pub name: Name,
+}
+
+impl RenameOrder {
+    /// Takes the fields in their order.
+    #[must_use]
+    pub fn new(name: Name) -> Self {
+        Self { name }
+    }
 }
 
 /// A return to an earlier snapshot.
@@ -279,6 +288,7 @@ impl VolumeView {
 
 /// A workspace lost its processes, and started again.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
 pub struct RestartView {
     /// When it started again.
     pub at_ms: u64,
@@ -286,6 +296,18 @@ pub struct RestartView {
     pub cause: String,
     /// Its files went back to this time; null if it kept them.
     pub files_from_ms: Option<u64>,
+}
+
+impl RestartView {
+    /// Takes the fields in their order.
+    #[must_use]
+    pub fn new(at_ms: u64, cause: String, files_from_ms: Option<u64>) -> Self {
+        Self {
+            at_ms,
+            cause,
+            files_from_ms,
+        }
+    }
 }
 
 /// A return to the last snapshot after the loss of a node.

@@ -39,6 +39,7 @@ pub const HANG_UP: u8 = 0;
 
 /// What a session has beside its command line.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+#[non_exhaustive]
 pub struct Options {
     /// The rows and columns of its terminal.
     pub size: Option<(u16, u16)>,
@@ -47,6 +48,11 @@ pub struct Options {
 }
 
 impl Options {
+    /// Takes the fields in their order.
+    pub fn new(size: Option<(u16, u16)>, has_preamble: bool) -> Self {
+        Self { size, has_preamble }
+    }
+
     /// Makes a [`super::command`] start a session, and returns the control socket.
     pub fn apply(self, helper: &mut Command) -> io::Result<UnixStream> {
         let (ours, theirs) = UnixStream::pair()?;
@@ -63,6 +69,7 @@ impl Options {
 
 /// The daemon's ends of a command's inputs. Without a terminal, the command has the helper's outputs.
 #[derive(Debug)]
+#[non_exhaustive]
 pub struct Streams {
     /// A pipe, or the terminal's master.
     pub input: OwnedFd,

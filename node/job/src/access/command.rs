@@ -100,7 +100,7 @@ pub(super) async fn run(
         })
         .await?;
     let size = size.map(|size| (size.rows, size.columns));
-    let socket = Options { size, has_preamble }.apply(&mut command)?;
+    let socket = Options::new(size, has_preamble).apply(&mut command)?;
     socket.set_nonblocking(true)?;
     // A terminal hangs up when its master closes.
     let sends_sighup = size.is_none();

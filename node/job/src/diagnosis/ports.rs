@@ -45,6 +45,7 @@ pub(crate) fn record_peers(context: &JobContext) {
 
 /// The result of [`reach`].
 #[derive(Debug)]
+#[non_exhaustive]
 pub struct Reachability {
     /// One line for each node with unreachable ports.
     pub problems: Vec<String>,

@@ -58,10 +58,7 @@ impl Change {
         });
         let archive = image.archive.clone().filter(|archive| is_new(archive.root));
         self.files.uploads.extend(archive);
-        self.switch_to(OtherImage {
-            id: Some(id),
-            image: Some(image.clone()),
-        });
+        self.switch_to(OtherImage::new(Some(id), Some(image.clone())));
         self.status.clean_on = None;
         if let Some(shard) = shard {
             let copy = NewSnapshot {
@@ -104,10 +101,10 @@ impl Change {
 
     fn switch_to(&mut self, next: OtherImage) {
         let record = &mut self.record;
-        record.other_images.push(OtherImage {
-            id: std::mem::replace(&mut record.image_id, next.id),
-            image: std::mem::replace(&mut record.image, next.image),
-        });
+        record.other_images.push(OtherImage::new(
+            std::mem::replace(&mut record.image_id, next.id),
+            std::mem::replace(&mut record.image, next.image),
+        ));
     }
 
     /// Forgets the images that no snapshot or superseded working copy is layered on, and frees their archives.

@@ -28,7 +28,7 @@ pub(super) fn decide(draft: &mut Draft, old: &VolumeName, to: &Name) -> Result<(
         .take()
         .map_or_else(|| old.name.clone(), |last| last.first_name);
     let (id, index) = (record.id(), draft.index());
-    record.renamed = Some(Renamed { index, first_name });
+    record.renamed = Some(Renamed::new(index, first_name));
     (removal.index, removal.created, removal.deleted) = (record.index, record.created, true);
     removal.renamed.clone_from(&record.renamed);
     let mut moved = state.fields_of(&Entity::Volume(old.clone())).clone();
