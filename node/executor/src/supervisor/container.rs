@@ -97,7 +97,13 @@ fn prepare(container: &Container, spec: &Spec, run_dir: &Path, group: &Group) ->
     }
     mounts::root(container.image.as_deref(), run_dir, &extras, &image.overlays).map_err(step("mount the image"))?;
     if let Some((home, uid)) = image.home.as_ref().zip(config["process"]["user"]["uid"].as_u64()) {
-        let edited = etc::set_home(uid as u32, home).and_then(|()| etc::link_mtab(root));
+        let edited = etc::set_home(uid as u32, home).and_then(|has_moved| {
+            // A workspace's keys were copied, and its layer would keep the file.
+            if has_moved && uid == 0 && !image.has_saved_layer {
+                etc::keep_roots_ssh_directory(root)?;
+            }
+            etc::link_mtab(root)
+        });
         edited.map_err(step("edit /etc")).unwrap_or_else(warn);
     }
     if let Some(ids) = extras.ids {

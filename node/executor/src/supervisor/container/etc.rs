@@ -1,7 +1,7 @@
 //! Edits the `/etc` of a container's mounted image.
 
 use std::fs::File;
-use std::io::{self, Read};
+use std::io::{self, Read, Write};
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
@@ -14,6 +14,18 @@ use crate::supervisor::setup::ROOT_MOUNT;
 const PASSWD_BYTES_MAX: u64 = 4 << 20;
 const UID_FIELD: usize = 2;
 const HOME_FIELD: usize = 5;
+const SSH_CONFIG_FILE: &str = "etc/ssh/ssh_config.d/holdfast.conf";
+/// An `IdentityFile` line replaces the default keys, so they are repeated.
+const SSH_CONFIG: &str = r#"Match localuser root exec "test -d /root/.ssh"
+Include /root/.ssh/config
+UserKnownHostsFile ~/.ssh/known_hosts /root/.ssh/known_hosts
+IdentityFile ~/.ssh/id_rsa
+IdentityFile ~/.ssh/id_ecdsa
+IdentityFile ~/.ssh/id_ed25519
+IdentityFile /root/.ssh/id_rsa
+IdentityFile /root/.ssh/id_ecdsa
+IdentityFile /root/.ssh/id_ed25519
+"#;
 
 /// Adds the symlink to the mount table that `mount` and older libraries read, as Docker does.
 pub(super) fn link_mtab(owner: Option<u32>) -> io::Result<()> {
@@ -34,21 +46,29 @@ pub(super) fn link_mtab(owner: Option<u32>) -> io::Result<()> {
 }
 
 /// Makes `/etc/passwd` agree with `HOME`, because OpenSSH, `sudo -i` and Java read only the former. A bind mount would
-/// break `useradd`, which renames over it.
-pub(super) fn set_home(uid: u32, home: &str) -> io::Result<()> {
+/// break `useradd`, which renames over it. Returns whether the file changed.
+pub(super) fn set_home(uid: u32, home: &str) -> io::Result<bool> {
     let Ok(file) = Dir::open(ROOT_MOUNT.as_ref(), None)?.read_through_links("etc/passwd".as_ref()) else {
-        return Ok(());
+        return Ok(false);
     };
     let mut passwd = Vec::new();
     let is_whole = (&file).take(PASSWD_BYTES_MAX).read_to_end(&mut passwd)? < PASSWD_BYTES_MAX as usize;
     let edited = with_home(&passwd, uid, home);
-    if is_whole && edited != passwd {
+    let changes = is_whole && edited != passwd;
+    if changes {
         let reopened = format!("/proc/self/fd/{}", file.as_raw_fd());
         let file = File::options().write(true).open(reopened)?;
         file.write_all_at(&edited, 0)?;
         file.set_len(edited.len() as u64)?;
     }
-    Ok(())
+    Ok(changes)
+}
+
+/// Makes OpenSSH read `/root/.ssh` as well as `~/.ssh`: scripts written for Docker, or for release 0.3, put keys there.
+pub(super) fn keep_roots_ssh_directory(owner: Option<u32>) -> io::Result<()> {
+    let root = Dir::open(ROOT_MOUNT.as_ref(), owner)?;
+    root.overwrite(SSH_CONFIG_FILE.as_ref())?
+        .write_all(SSH_CONFIG.as_bytes())
 }
 
 fn with_home(passwd: &[u8], uid: u32, home: &str) -> Vec<u8> {
