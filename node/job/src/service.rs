@@ -33,6 +33,7 @@ use crate::access::{self, Commands};
 use crate::admission::Work;
 use crate::context::JobContext;
 use crate::devices::Devices;
+use crate::oci::image_files;
 use crate::output::OutputSaver;
 use crate::paths::{self, Paths};
 use crate::prepare::RunRequirements;
@@ -205,6 +206,14 @@ impl Jobs {
         let saver = lock(&self.savers).get(&run).cloned();
         let (context, launch_failed) = (self.context.clone(), self.launch_failed.clone());
         Box::pin(async move {
+            if image_files::has_private_caches(&context.directory(run)) {
+                // Not awaited: the tenant decides how long it takes, and the GPUs are no longer billed.
+                context.spawn(Work::Save(lease), move |context| {
+                    if let Err(error) = image_files::share_caches(context, &context.directory(run)) {
+                        tracing::info!(%lease, %error, "cannot keep a job's downloads in its tenant's cache");
+                    }
+                });
+            }
             if let Command::ReportExited { exit, .. } = &mut report {
                 // After a failure or a run that left no exit record (`Vanished`), check whether the node is at fault.
                 if matches!(exit, Exit::Code(1..) | Exit::Vanished | Exit::LaunchFailed(_))

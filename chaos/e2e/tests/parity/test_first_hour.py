@@ -101,3 +101,18 @@ def test_the_tenants_cache_shows_through_the_images_and_stays_free_of_it(cluster
     tenant.run(f"mkdir -p {hub}; echo shared >{hub}/other", "--zone=a")
     assert tenant.run(f"cat {hub}/*; mkdir $XDG_CACHE_HOME/pip", *image).split() == ["weights", "shared"]
     assert tenant.run(f"ls {hub}; ls $XDG_CACHE_HOME", "--zone=a").split() == ["other", "huggingface", "pip"]
+    tenant.run(f"mkdir {hub}/new; echo downloaded >{hub}/new/blob; rm {hub}/other", *image)
+    read = f"cat {hub}/new/blob {hub}/other; true"
+    wait(lambda: tenant.run(read, "--zone=a").split() == ["downloaded", "shared"], "the download is shared")
+
+
+def test_a_job_clones_with_a_key_in_roots_directory(cluster, miniforge):
+    script = """
+        mkdir -p /run/sshd /root/.ssh /tmp/repo; git init -q /tmp/repo
+        ssh-keygen -q -N '' -t ed25519 -f /root/.ssh/id_ed25519
+        /usr/sbin/sshd -p 2222 -o AuthorizedKeysFile=/root/.ssh/id_ed25519.pub -o StrictModes=no
+        until ssh-keyscan -p 2222 127.0.0.1 >/root/.ssh/known_hosts 2>/dev/null; do sleep 0.1; done
+        printf 'Host forge\\nHostName 127.0.0.1\\nPort 2222\\n' >/root/.ssh/config
+        git clone -q forge:/tmp/repo clone 2>/dev/null; ls -A clone
+    """
+    assert Tenant(cluster, "green").run(script, "--image", miniforge, "--zone=a") == ".git\n"

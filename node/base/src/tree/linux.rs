@@ -8,6 +8,7 @@ use std::os::unix::ffi::OsStringExt;
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{self, FileType, Mode, OFlags};
+use rustix::io::Errno;
 
 use super::{Dir, Kind, normal, with_path};
 
@@ -75,6 +76,34 @@ impl Dir {
     pub fn remove(&self, path: &Path) -> io::Result<()> {
         let parent = self.descend(path.parent().unwrap_or(path))?;
         parent.unlink(path.file_name().unwrap_or_default())
+    }
+
+    /// Moves the entries that `to` lacks there, and leaves special files behind. Between file systems or quota projects
+    /// it copies a file instead, if `admit` accepts its size.
+    pub fn move_missing(&self, to: &Self, admit: &dyn Fn(u64) -> io::Result<()>) -> io::Result<()> {
+        self.walk("".as_ref(), "".as_ref(), &mut |entry, file| {
+            let Some((parent, name)) = entry.path.parent().zip(entry.path.file_name()) else {
+                return Ok(());
+            };
+            // The destination may have a file or a symlink in the place of a directory.
+            let (Ok(into), false) = (to.descend(parent), to.has(&entry.path)) else {
+                return Ok(());
+            };
+            let (Some(mut file), Kind::File(bytes)) = (file, &entry.kind) else {
+                return to.write(&entry, &mut io::empty());
+            };
+            match fs::renameat_with(
+                &self.descend(parent)?.fd,
+                name,
+                &into.fd,
+                name,
+                fs::RenameFlags::NOREPLACE,
+            ) {
+                Ok(()) | Err(Errno::EXIST) => Ok(()),
+                Err(Errno::XDEV) => admit(*bytes).and_then(|()| to.write(&entry, &mut file)),
+                Err(errno) => Err(errno.into()),
+            }
+        })
     }
 
     /// Calls `change` with this directory and with each directory and regular file below it.

@@ -221,3 +221,28 @@ fn verbatim_names_are_read_back_unchanged() {
         .map(|member| entry_of(&member.unwrap(), None).unwrap());
     assert_eq!(Vec::from_iter(read), entries);
 }
+
+#[cfg(target_os = "linux")]
+#[test]
+fn a_move_fills_gaps_and_follows_no_symlink() {
+    // The second destination is on another file system.
+    for to in [tempfile::tempdir().unwrap(), tempfile::tempdir_in("/dev/shm").unwrap()] {
+        let (from, outside) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        for (root, name, text) in [
+            (&from, "hub/new/blob", "new"),
+            (&from, "hub/ref", "new"),
+            (&from, "link/file", "new"),
+            (&to, "hub/ref", "old"),
+        ] {
+            std::fs::create_dir_all(root.path().join(name).parent().unwrap()).unwrap();
+            std::fs::write(root.path().join(name), text).unwrap();
+        }
+        std::os::unix::fs::symlink("new/blob", from.path().join("hub/model")).unwrap();
+        std::os::unix::fs::symlink(outside.path(), to.path().join("link")).unwrap();
+        let [source, destination] = [&from, &to].map(|root| Dir::open(root.path(), None).unwrap());
+        source.move_missing(&destination, &|_| Ok(())).unwrap();
+        let found = ["hub/model", "hub/ref"].map(|name| std::fs::read_to_string(to.path().join(name)).unwrap());
+        assert_eq!(found, ["new", "old"]);
+        assert_eq!(std::fs::read_dir(outside.path()).unwrap().count(), 0);
+    }
+}

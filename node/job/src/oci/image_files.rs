@@ -3,8 +3,10 @@
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
+use std::io::Read;
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
@@ -14,7 +16,7 @@ use holdfast_executor::supervisor::setup::{LAYER_DIR, UPPER_DIR, WORKSPACE_MOUNT
 use rustix::fs::XattrFlags;
 
 use super::{CACHE, Plan, WORKSPACE};
-use crate::context::TMP_DIR;
+use crate::context::{CACHE_LINK, JobContext, TMP_DIR};
 use crate::tree::{Dir, Kind};
 
 /// In a layer: `/workspace` has been seeded from this image.
@@ -27,6 +29,10 @@ const COPIED_BYTES_MAX: u64 = 16 << 20;
 const CACHES_DIR: &str = "image-caches";
 /// In a layer: its `/var/tmp` is its own. Release 0.3 kept those files in `/tmp`, and its layers still do.
 const OWN_VAR_TMP: &str = "holdfast/own-var-tmp";
+/// What precedes a start-up file's name in the path of its template. Debian and Ubuntu have their own for root.
+const TEMPLATES: [&str; 2] = ["etc/skel/", "usr/share/base-files/dot"];
+/// Larger than any such template.
+const TEMPLATE_BYTES_MAX: u64 = 64 << 10;
 /// Bounds the entries that are read from one directory of an image.
 const NAMES_MAX: usize = 4_096;
 /// Bounds the mounts of a container.
@@ -86,6 +92,31 @@ pub(crate) fn home_of(image: &Path, candidates: &[String]) -> Option<PathBuf> {
     used.or(homes.last()).map(|home| Path::new("/").join(home))
 }
 
+/// Whether an image's home has only unchanged copies of its distribution's start-up files.
+fn is_pristine(image: &Path, home: &Path) -> io::Result<bool> {
+    let root = Dir::open(image, None)?;
+    let read = |path: PathBuf| io::read_to_string(root.read(&path).ok()?.take(TEMPLATE_BYTES_MAX)).ok();
+    Ok(names(image, home).iter().all(|name| {
+        let mut templates = TEMPLATES.iter().map(|prefix| format!("{prefix}{}", name.display()));
+        read(home.join(name)).is_some_and(|own| templates.any(|path| read(path.into()).as_ref() == Some(&own)))
+    }))
+}
+
+/// Whether a run has laid an image's caches over its tenant's.
+pub(crate) fn has_private_caches(run: &Path) -> bool {
+    run.join(CACHE_LINK).is_symlink() && run.join(LAYER_DIR).join(CACHES_DIR).is_dir()
+}
+
+/// Moves what an ended run added to an image's caches into its tenant's cache, whose own entries stay.
+pub(crate) fn share_caches(context: &JobContext, run: &Path) -> io::Result<()> {
+    let cache = run.join(CACHE_LINK).read_link()?;
+    let shared = Dir::open(&cache, Some(cache.metadata()?.uid()))?;
+    let private = Dir::open(&run.join(LAYER_DIR).join(CACHES_DIR), None)?;
+    let moved = private.move_missing(&shared, &|bytes| context.check_room(bytes));
+    crate::scratch::storage::invalidate_size(&cache);
+    moved
+}
+
 impl Plan {
     pub(super) fn overlays(&self) -> io::Result<Overlays> {
         let Some(image) = &self.image else {
@@ -114,6 +145,10 @@ impl Plan {
         let (of_image, of_workspace) = (names(image, home), names(image, "workspace".as_ref()));
         let work = Dir::open(&self.directory.join(WORK_DIR), self.owner())?;
         let layer = self.saved_layer()?;
+        // They do nothing for a job, whose `git clone URL .` needs an empty directory.
+        if layer.is_none() && is_pristine(image, home)? {
+            return Ok(None);
+        }
         // Later, such a directory may only hold the workload's changes to the image's.
         if layer.as_ref().is_none_or(|layer| !layer.has(SEEDED.as_ref())) {
             let replaced = of_image.difference(&of_workspace).filter(|name| !is_hidden(name));
@@ -134,8 +169,8 @@ impl Plan {
         self.has_saved_layer.then(|| Dir::open(&upper, None)).transpose()
     }
 
-    /// Lays each program's cache in the image over the tenant's cache of that program. Writes to it are private to the
-    /// run, because overlays cannot share an upper layer.
+    /// Lays each program's cache in the image over the tenant's cache of that program. Overlays cannot share an upper
+    /// layer, so writes are private until [`share_caches`].
     fn caches(&self, image: &Path) -> io::Result<Overlays> {
         let shared = self.binds.iter().find(|bind| bind.target == Path::new(CACHE));
         let Some((of_image, shared)) = self.image_cache.as_ref().zip(shared) else {
@@ -153,7 +188,7 @@ impl Plan {
         for (index, (path, name)) in filled.take(CACHES_MAX).enumerate() {
             // The tenant may have a file or a symlink of that name.
             if cache.create(name.as_ref()).is_ok() {
-                let upper = format!("{CACHES_DIR}/{index}");
+                let upper = format!("{CACHES_DIR}/{name}");
                 fs::create_dir_all(&layer)?;
                 Dir::open(&layer, self.owner())?.create(upper.as_ref())?;
                 let lower = vec![Lower::in_image(path), Lower::on_host(&shared.source, &name)];

@@ -147,9 +147,15 @@ pub(super) fn root(image: Option<&Path>, run_dir: &Path, extras: &Extras, overla
         // Another of the tenant's workloads may have just deleted a cache.
         let opened: Vec<_> = each.lower.iter().flat_map(open).collect();
         // Descriptors keep the tenant's names out of the options.
-        let lower = opened.iter().map(|fd| format!("/proc/self/fd/{}", fd.as_raw_fd()));
-        let (upper, work) = (format!("run/{}", each.upper), format!("run/{LAYER_DIR}/{}", each.name));
-        overlay(&lower.collect::<Vec<_>>().join(":"), &upper, &work, &each.name)?;
+        let path_of = |fd: &OwnedFd| format!("/proc/self/fd/{}", fd.as_raw_fd());
+        let lower = Vec::from_iter(opened.iter().map(path_of)).join(":");
+        let upper = File::open(Path::new("run").join(&each.upper))?.into();
+        overlay(
+            &lower,
+            &path_of(&upper),
+            &format!("run/{LAYER_DIR}/{}", each.name),
+            &each.name,
+        )?;
     }
     Ok(())
 }

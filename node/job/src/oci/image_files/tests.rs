@@ -71,3 +71,25 @@ fn the_images_home_is_the_first_that_has_hidden_entries() {
         assert_eq!(home_of(image.path(), &candidates), Some(expected.into()));
     }
 }
+
+#[test]
+fn a_job_is_seeded_only_with_a_home_that_someone_changed() {
+    let run = tempfile::tempdir().unwrap();
+    let plan = Plan {
+        has_saved_layer: false,
+        ..workspace(run.path())
+    };
+    let image = run.path().join("image");
+    let stock = [
+        ("etc/skel/.profile", ""),
+        ("usr/share/base-files/dot.bashrc", "stock"),
+        ("root/.bashrc", "stock"),
+    ];
+    write(&image, &stock);
+    assert_eq!(plan.overlays().unwrap().len(), 0);
+    assert_eq!(workspace(run.path()).overlays().unwrap().len(), 1);
+    write(&image, &[("root/.bashrc", "conda activate")]);
+    assert_eq!(plan.overlays().unwrap().len(), 1);
+    write(&image, &[("root/.bashrc", "stock"), ("root/.keras/model", "")]);
+    assert_eq!(plan.overlays().unwrap().len(), 1);
+}
