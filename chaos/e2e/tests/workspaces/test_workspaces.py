@@ -23,12 +23,13 @@ SET_UP = r"""
     truncate -s 5G sparse; echo middle >>sparse; truncate -s 9G sparse
     python3 -c 'import os; [(os.mkdir("x" * 200), os.chdir("x" * 200)) for _ in range(30)]; os.symlink("..", "up")'
 """
-# Jupyter rewrites its own state at each start.
+# Jupyter rewrites its own state at each start. As under Docker, each start gets its own three files in /etc.
 INVENTORY = r"""
     all() { find / /workspace /tmp -xdev -mindepth 1 \( -path '/workspace/.*' -o -name __pycache__ \) -prune -o "$@"; }
     all -type d ! -path /proc ! -path /sys -printf '%p %m %U:%G\n' | sort
-    all ! -type d ! -path /etc/hosts ! -path /etc/resolv.conf -printf '%p %y %m %U:%G %s %l\n' | sort
-    all -type f -size -100M ! -path /etc/hosts -exec sha1sum {} + | sort
+    own='! -path /etc/hosts ! -path /etc/hostname'
+    all ! -type d $own ! -path /etc/resolv.conf -printf '%p %y %m %U:%G %s %l\n' | sort
+    all -type f -size -100M $own -exec sha1sum {} + | sort
     find env project clone odd /opt /home -printf '%p %n %T@\n' | sort
     getfacl odd/shared odd/shared/*; getfattr -d odd/old; getcap /opt/yes; du odd/sparse
     dd if=odd/sparse bs=1 skip=5G count=7
@@ -62,7 +63,8 @@ def test_a_machine_survives_the_destruction_of_its_node(tmp_path, debian):
             call("rm", "-rf", cluster.nodes[0].data)
             dev.do("start", "2xh100", "--zone=c")
 
-            assert len(before) > 10_000 and not set(before) ^ set(run(*ssh, "dev", INVENTORY))
+            changed = sorted(set(before) ^ set(run(*ssh, "dev", INVENTORY)))
+            assert len(before) > 10_000 and not changed, "\n".join(changed)
             uses = "greeter; su ada -c 'sudo id -un'; env/bin/pip freeze; git -C clone fsck; ls /usr/share/doc"
             assert [line.split("=")[0] for line in run(*ssh, "dev", f"set -e; {uses}")] == ["hello", "root", "six"]
             assert links.origin(links.ticket(tenant, "dev")) == links.origin(url)
