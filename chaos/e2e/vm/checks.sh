@@ -148,7 +148,9 @@ check_sandbox() {
     job_advances
     group=$(jq -r .group.seats.freezer.dir "$data/executor/lease-0-${lease#lease-}"-*/supervisor.json)
     limits_are_set
-    is "0::${group#/sys/fs/cgroup}" holdfast exec "$lease" -n cat /proc/self/cgroup
+    # The lease's cgroup is the root of its namespace, as the limits show.
+    is 0::/ holdfast exec "$lease" -n cat /proc/self/cgroup
+    is $'67108864\n200000 100000' holdfast exec "$lease" -n cat /sys/fs/cgroup/{memory,cpu}.max
     systemctl kill --kill-who=main --signal=STOP holdfast
     eventually grep 'frozen 1' "$group/cgroup.events"
     systemctl kill --kill-who=main --signal=CONT holdfast
