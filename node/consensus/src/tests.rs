@@ -12,14 +12,18 @@ use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use holdfast_base::env::{Clock, OsClock};
 use holdfast_base::identity::secret::Secret;
-use holdfast_net::Class;
 use holdfast_net::memory::Network;
 use holdfast_net::router::{KindRouter, Router};
+use holdfast_net::{Class, Refusal};
 use holdfast_proto::command::{Command, Envelope};
+use holdfast_proto::frame;
 use holdfast_proto::id::{ClusterId, Cursor, Digest, NodeId};
 use holdfast_proto::node::NodeRole;
+use holdfast_proto::rejection::Rejection;
 use holdfast_proto::tenant::Principal;
 use holdfast_proto::time::Timestamp;
 use holdfast_storage::adapter::StateClaim;
@@ -42,6 +46,7 @@ use super::membership::{MemberInfo, MembershipView};
 use super::network::files::StoredSnapshots;
 use super::proposer::Trims;
 use super::start::{Parts, RunningReplica, start};
+use super::wire::{ControlRequest, ControlResponse, kind};
 use super::{Linearize, Outcome, Propose, compaction};
 
 type Rt = openraft_rt_tokio::TokioRuntime;
@@ -231,7 +236,7 @@ impl Cluster {
         };
         let started = start(parts).await.unwrap();
         // `questions` serves control requests.
-        let control = KindRouter::default().with(super::wire::kind::CONTROL_REQUEST, started.questions.clone());
+        let control = KindRouter::default().with(kind::CONTROL_REQUEST, started.questions.clone());
         assert!(router.register(Class::Control, Arc::new(control)));
         self.network.add(NodeId(node), router);
         self.nodes.insert(
@@ -436,6 +441,39 @@ async fn a_command_for_an_unreachable_leader_is_retried_with_backoff() {
     assert!(matches!(cluster.propose(2, "lost").await, Outcome::Unknown { .. }));
     // Ten seconds allow 29 attempts with backoff, and 400 without.
     assert!((2..=40).contains(&(calls() - before)), "{}", calls() - before);
+}
+
+/// A leader that rejects every proposal, after redirecting the first if the flag is set.
+struct Rejecter(AtomicBool);
+
+impl holdfast_net::Service for Rejecter {
+    fn call(self: Arc<Self>, _: NodeId, request: Bytes) -> BoxFuture<'static, Result<Bytes, Refusal>> {
+        let response = match frame::decode(kind::CONTROL_REQUEST, &request) {
+            Ok(ControlRequest::Propose(_)) if self.0.swap(false, Ordering::SeqCst) => {
+                Ok(ControlResponse::NotLeader { leader: Some(1) })
+            }
+            Ok(ControlRequest::Propose(_)) => Ok(ControlResponse::Refused {
+                rejection: Rejection::ClusterState { initialized: true },
+                index: 9,
+            }),
+            _ => Err(Refusal("not a proposal".into())),
+        };
+        Box::pin(std::future::ready(
+            response.map(|response| frame::encode(kind::CONTROL_RESPONSE, &response)),
+        ))
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_rejection_after_a_redirect_leaves_the_outcome_unknown() {
+    let cluster = Cluster::of(2, |_| {}).await;
+    cluster.commit(2, "before").await;
+    for redirects in [false, true] {
+        let leader = Arc::new(Rejecter(redirects.into()));
+        cluster.network.add_service(NodeId(1), Class::Control, leader);
+        let outcome = cluster.propose(2, "text").await;
+        assert_eq!(matches!(outcome, Outcome::Unknown { .. }), redirects, "{outcome:?}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
