@@ -85,6 +85,12 @@ def is_out_of_funds(run, tenant):
     return tenant != "postpaid" and ((tenant, "exhausted") in alerts or balance(run, tenant) <= 20_000)
 
 
+def was_stopped_for_funds(run, lease, spec):
+    """If a fault then makes its grace period free, what was held for that stays in the balance, with no alert."""
+    endings = [(e.data["lease"], e.data["reason"]) for e in run.history.events if e.type == "lease-ending"]
+    return spec["tenant"] != "postpaid" and (lease, "capped") in endings
+
+
 def rounded_total(lines):
     """The expected total of a lease's or a commitment's invoice lines. Each SLA credit is rounded separately."""
     credits = [entry["amount_micros"] for line in lines if line["kind"] == "sla-credit" for entry in line["entries"]]
@@ -179,7 +185,7 @@ def check_leases(run, lines):
             attempts = read_journals(run.journal, lease)
             keep, grace = spec.get("isolation") == "keep", spec["grace_ms"] * SECOND // 1000
             bounds = run.history.lease_bounds(lease, attempts, keep, run.minimum * SECOND, grace)
-            if "cap_micros" in spec or is_out_of_funds(run, spec["tenant"]):
+            if "cap_micros" in spec or is_out_of_funds(run, spec["tenant"]) or was_stopped_for_funds(run, lease, spec):
                 bounds = bounds._replace(least=0)
             for finding in check_amount(f"{lease}: billed", total, bounds, rate):
                 yield finding + lease_timeline(run, lease, attempts)
