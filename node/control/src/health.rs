@@ -206,7 +206,9 @@ impl HealthMonitor {
             };
             // A job that sleeps, or waits for its data, says nothing about the GPU.
             let from_ms = now_ms.saturating_sub(now.since(since).0);
-            let samples = telemetry.recent(device).filter(|(at_ms, _)| *at_ms > from_ms);
+            // After the timeout the job may have been stopped, which leaves the GPU idle until this check.
+            let stalled = from_ms..=from_ms.saturating_add(state.stall_timeout(lease).0);
+            let samples = telemetry.recent(device).filter(|(at_ms, _)| stalled.contains(at_ms));
             let (idle, busy): (Vec<_>, Vec<_>) = samples.partition(|(_, sample)| is_idle(sample));
             if busy.len() > idle.len() {
                 history.add_incident(
