@@ -105,6 +105,8 @@ class StripeMock(ThreadingHTTPServer):
         self.url = f"http://{HOST}:{self.server_port}"
         self.key, self.secret = "sk_test_mock", "whsec_mockmockmockmockmockmockmockmock"
         self.is_down = False
+        # The account's default. New accounts have it on.
+        self.has_managed_payments = False
         # Both by the session's URL.
         self.sessions: dict[str, Json] = {}
         self.parameters: dict[str, Json] = {}
@@ -134,6 +136,8 @@ class StripeMock(ThreadingHTTPServer):
             require(self.parameters[url] == given, "the key was used with other parameters", "idempotency_error")
             return self.sessions[url]
         require(given.keys() >= {"mode", "success_url", "line_items"}, "missing parameter", "parameter_missing")
+        is_managed = given.get("managed_payments", {}).get("enabled", self.has_managed_payments)
+        require(not is_managed, "Managed Payments needs a product tax code.")
         (item,) = given["line_items"]
         currency, amount = item["price_data"]["currency"], item["price_data"]["unit_amount"] * item["quantity"]
         require(re.fullmatch("[a-z]{3}", currency), "invalid currency")

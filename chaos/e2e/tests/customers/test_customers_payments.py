@@ -306,6 +306,14 @@ def test_a_restored_cluster_recognises_its_sessions(cluster, stripe, payer):
         assert Payer(restored, payer.name, payer.token).balance() == 70
 
 
+@pytest.mark.parametrize("is_on", [False, True])
+def test_a_top_up_works_whatever_the_default_of_managed_payments(cluster, stripe, monkeypatch, is_on):
+    monkeypatch.setattr(stripe, "has_managed_payments", is_on)
+    payer = Payer.create(cluster)
+    assert stripe.deliver(stripe.complete(payer.top_up(50))) == RECORDED
+    assert payer.balance() == 50
+
+
 def test_another_cluster_with_other_currencies_and_a_proxy(cluster, stripe):
     # The mock also serves absolute URLs, so it can be the proxy of one that is down.
     with Cluster() as other, StripeMock() as direct:

@@ -77,6 +77,8 @@ pub(super) async fn checkout(
         ("cancel_url", top_up.return_url("cancelled")),
         // Payments, refunds and disputes then all have the ledger's currency.
         ("adaptive_pricing[enabled]", "false".to_owned()),
+        // New accounts have it on. It needs a tax code, and would then add tax to an amount that the ledger taxes.
+        ("managed_payments[enabled]", "false".to_owned()),
         ("line_items[0][quantity]", "1".to_owned()),
         ("line_items[0][price_data][currency]", currency.to_ascii_lowercase()),
         (
