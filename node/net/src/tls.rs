@@ -138,6 +138,9 @@ pub fn https_server(identity: &Identity) -> Result<ServerConfig, TlsError> {
         .with_no_client_auth()
         .with_cert_resolver(identity.cert_resolver());
     config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
+    // A client that reads and writes one OpenSSL connection from two threads, as Python's `websockets.sync` does, can lose its
+    // first request if tickets arrive meanwhile. In TLS 1.3, resumption would save no round trip.
+    config.send_tls13_tickets = 0;
     Ok(config)
 }
 
@@ -523,6 +526,11 @@ mod tests {
         let sent = rustls::Stream::new(&mut session, &mut socket).write_all(b"s");
         drop(socket);
         (serving.join().unwrap(), sent)
+    }
+
+    #[test]
+    fn the_https_server_sends_no_session_tickets() {
+        assert_eq!(https_server(&member(&new_ca())).unwrap().send_tls13_tickets, 0);
     }
 
     #[test]
