@@ -21,6 +21,7 @@ pub mod month;
 pub mod policy;
 pub mod runtime;
 pub mod tax;
+pub mod terms;
 pub mod zone;
 
 use serde::{Deserialize, Serialize};
@@ -29,8 +30,9 @@ use self::account::{AccountChange, Transaction};
 use self::ledger::{Import, Item};
 use self::policy::TariffChange;
 use crate::device::ModelName;
-use crate::id::TenantId;
+use crate::id::{LeaseId, ReservationId, TenantId};
 use crate::json_archive::{self, archive_as_json};
+use crate::placement::Allocation;
 use crate::time::Timestamp;
 
 /// A billing command.
@@ -69,13 +71,31 @@ pub enum Action {
         /// Charges for storage and ended reservations after that time. The state machine cannot read those records.
         overbilled: Vec<(Item, u64)>,
     },
+    /// The leader moves a lease that names no plan onto a commitment, or off it. One that is running is preempted.
+    Assign {
+        /// The lease.
+        lease: LeaseId,
+        /// The commitment; `None` for on demand.
+        reservation: Option<ReservationId>,
+    },
+    /// The leader gives a commitment other GPUs while leases run. Those that name no plan keep their GPUs, and the
+    /// commitment pays for the ones that are then within it.
+    Exchange {
+        /// The commitment.
+        reservation: ReservationId,
+        /// All its GPUs.
+        allocations: Vec<Allocation>,
+    },
 }
 
 impl Action {
     /// Whether the leader issues it, rather than an operator.
     #[must_use]
     pub fn is_of_leader(&self) -> bool {
-        matches!(self, Self::AnnounceSpot { .. } | Self::Tick | Self::Import(_))
+        matches!(
+            self,
+            Self::AnnounceSpot { .. } | Self::Tick | Self::Import(_) | Self::Assign { .. } | Self::Exchange { .. }
+        )
     }
 }
 

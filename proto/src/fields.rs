@@ -13,9 +13,10 @@ use serde::{Deserialize, Serialize};
 use crate::array::{ArrayProgress, ArraySpec, TaskId};
 use crate::billing::account::{Cause, Notice};
 use crate::billing::runtime::{RankReport, RunTime};
+use crate::billing::terms::Repricing;
 use crate::check::CheckResult;
 use crate::checkpoint::{CheckpointSet, OutputHistory};
-use crate::customer::mail::{Contact, Mail, MailId, MailTopic};
+use crate::customer::mail::{Contact, Mail, MailId};
 use crate::customer::member::Membership;
 use crate::customer::payment::OnlinePayment;
 use crate::customer::sign_up::{Application, Storefront};
@@ -295,6 +296,16 @@ fields! {
     imex_channel: u32 = version::RELEASE_0_4;
     /// Lease: the ranks of its current placement use that channel.
     uses_imex: bool = version::RELEASE_0_4;
+    /// Lease: its request names the on-demand plan, so it uses no commitment.
+    on_demand: bool = version::RELEASE_0_4;
+    /// Lease: it runs on a commitment without naming it, and yields to leases that do.
+    guest: bool = version::RELEASE_0_4;
+    /// Reservation: its tenant's funds do not cover it, so it holds no GPUs.
+    suspended: bool = version::RELEASE_0_4;
+    /// Lease: the later tariffs that it will move to, oldest first.
+    repricings: Vec<Repricing> = version::RELEASE_0_4;
+    /// Lease: the version of the tariff that has replaced that of its request.
+    tariff: u32 = version::RELEASE_0_4;
 }
 
 impl Fields {
@@ -335,18 +346,12 @@ impl Fields {
         let ssh = self.host.iter().flat_map(|host| &host.ssh);
         let disk = self.host.iter().filter(|host| host.disk_full || host.takes_backups);
         let deaths = self.host.iter().flat_map(|host| &host.died_handling);
-        let is_interruption = |mail: &&Mail| matches!(mail.topic, MailTopic::Interrupted { .. });
         let paths = self.host.iter().flat_map(|host| &host.blocked_paths);
         let imex = self.host.iter().flat_map(|host| host.imex_channels);
         versions
             .chain(imex.map(|_| version::RELEASE_0_4))
             .chain(paths.map(|_| version::RELEASE_0_4))
-            .chain(
-                self.mail
-                    .as_deref()
-                    .filter(is_interruption)
-                    .map(|_| version::RELEASE_0_4),
-            )
+            .chain(self.mail.iter().map(|mail| mail.topic.version()))
             .chain(deaths.map(|_| version::RELEASE_0_4))
             .chain(self.job.as_deref().map(Job::level))
             .chain(network.map(|_| version::TENANCY))

@@ -9,6 +9,7 @@ pub mod calendar;
 mod check;
 mod checkpoints;
 mod claim;
+mod commitment;
 mod cpu_only;
 mod customer;
 mod decide;

@@ -25,7 +25,7 @@ use holdfast_proto::billing::money::round;
 use holdfast_proto::billing::month::Month;
 use holdfast_proto::command::Command;
 use holdfast_proto::customer::CustomerAction;
-use holdfast_proto::id::{ProjectId, RequestId, TenantId};
+use holdfast_proto::id::{ProjectId, RequestId, ReservationId, TenantId};
 use holdfast_proto::rejection::Rejection;
 use holdfast_proto::tenant::Role;
 use holdfast_proto::time::Timestamp;
@@ -40,6 +40,9 @@ use crate::body::{IdempotencyKey, JsonBody};
 use crate::command::issue;
 use crate::problem::Failure;
 use crate::read::{Reading, off_runtime};
+
+/// A century. Storage alone can make funds last beyond what a date can hold.
+const FORECAST_MS_MAX: u64 = 36_525 * 86_400_000;
 
 /// Lists accounts. A token that is bound to a tenant sees only that tenant's.
 #[utoipa::path(get, path = "/v1/accounts", tag = "accounts",
@@ -219,9 +222,17 @@ pub(crate) fn views(
         }
     }
     let drafts = state.books.drafts(&accruals, is_selected);
+    let mut storage = BTreeMap::<_, u64>::new();
+    for (item, rate) in state.storage_rates(is_selected) {
+        let sum = storage.entry(&item.tenant).or_default();
+        *sum = sum.saturating_add(rate);
+    }
     let accounts = state.funds(now, is_selected).into_iter().map(|(tenant, funds)| {
         let account = state.books.account(&tenant);
-        let limits: Vec<_> = funds.gauges.iter().map(|gauge| limit(state, gauge)).collect();
+        let storage_rate = storage.get(&tenant).copied().unwrap_or(0);
+        let is_idle = funds.micros_per_hour == storage_rate;
+        let limits: Vec<_> = funds.gauges.iter().map(|gauge| limit(state, gauge, is_idle)).collect();
+        let reservations = state.reservations_of(&tenant).map(|reserved| reserved.made.reservation);
         let stopping = limits
             .iter()
             .filter(|limit| limit.stop && limit.project.is_none() && limit.user.is_none());
@@ -238,6 +249,10 @@ pub(crate) fn views(
             spent_micros: funds.spent_micros,
             billed_micros: sums.map(|sums| sums.net_micros),
             micros_per_hour: funds.micros_per_hour,
+            storage_micros_per_hour: storage_rate,
+            held_micros: state.held_micros(&tenant, now),
+            idle_reservations: idle_reservations(state, &tenant, now),
+            suspended_reservations: reservations.filter(|id| state.is_suspended(*id)).collect(),
             lasts_ms: stopping.filter_map(|limit| limit.lasts_ms).min(),
             limits,
             as_of_ms: now.0,
@@ -245,6 +260,27 @@ pub(crate) fn views(
         }
     });
     Ok(accounts.collect())
+}
+
+/// Returns a tenant's reservations that have idle GPUs while its leases pay for the same models.
+fn idle_reservations(state: &Machine, tenant: &TenantId, now: Timestamp) -> Vec<ReservationId> {
+    if state.idle_reservation(tenant, &[], now).is_none() {
+        return Vec::new();
+    }
+    let running = state
+        .live_leases()
+        .filter(|lease| lease.requested.tenant == *tenant && lease.meter.runs());
+    // Leases of the same models have the same answer, and finding it takes a pass over all leases.
+    let paying = running.filter(|lease| {
+        lease
+            .placement
+            .as_ref()
+            .is_some_and(|placed| placed.micros_per_hour > 0)
+    });
+    let by_models =
+        BTreeMap::from_iter(paying.map(|lease| (state.used(lease).models.into_keys().collect::<Vec<_>>(), lease)));
+    let idle = by_models.values().filter_map(|lease| state.idle_beside(lease, now));
+    BTreeSet::from_iter(idle).into_iter().collect()
 }
 
 /// Returns the accounts that a caller sees. A member gets the tenant's funds, with their own spending and budget.
@@ -269,14 +305,19 @@ fn views_for(caller: &Caller, reading: &Reading, only: Option<&TenantId>) -> Res
             lease.requested.tenant == account.tenant && lease.meter.runs() && is_own(state.owner_of(lease.id().index))
         });
         let rates = running.filter_map(|lease| Some(lease.meter.open?.micros_per_hour));
-        account.micros_per_hour = rates.fold(0, u64::saturating_add);
+        let is_tenant = |tenant: &TenantId| *tenant == account.tenant;
+        let stored = state.storage_rates(&is_tenant);
+        let own = stored.filter(|(item, _)| is_own(item.subject.index().and_then(|index| state.owner_of(index))));
+        let storage_rate = own.map(|(_, rate)| rate).fold(0, u64::saturating_add);
+        (account.micros_per_hour, account.storage_micros_per_hour) =
+            (rates.fold(storage_rate, u64::saturating_add), storage_rate);
         (account.billed_micros, account.address) = (None, String::new());
     }
     Ok(accounts)
 }
 
-/// Describes one spend limit: the tenant's funds or a budget.
-fn limit(state: &Machine, gauge: &Gauge) -> SpendLimitView {
+/// Describes one spend limit: the tenant's funds or a budget. An idle tenant pays only for storage.
+fn limit(state: &Machine, gauge: &Gauge, is_idle: bool) -> SpendLimitView {
     let (kind, project) = match &gauge.scope {
         Scope::Funds => (SpendLimitKind::Funds, None),
         Scope::Budget | Scope::Member(_) => (SpendLimitKind::Budget, None),
@@ -284,7 +325,7 @@ fn limit(state: &Machine, gauge: &Gauge) -> SpendLimitView {
     };
     // Stopping workloads for lack of funds can leave a remainder that rounds to zero. Report it as exhausted.
     let is_exhausted = gauge.scope == Scope::Funds
-        && gauge.micros_per_hour == 0
+        && (is_idle || gauge.micros_per_hour == 0)
         && round(gauge.left_micros, state.currency(state.cluster.tariff)) <= 0;
     SpendLimitView {
         kind,
@@ -296,7 +337,7 @@ fn limit(state: &Machine, gauge: &Gauge) -> SpendLimitView {
         limit_micros: gauge.limit_micros,
         left_micros: gauge.left_micros,
         micros_per_hour: gauge.micros_per_hour,
-        lasts_ms: gauge.runway().map(|runway| runway.0),
+        lasts_ms: gauge.runway().map(|runway| runway.0.min(FORECAST_MS_MAX)),
         stop: gauge.stops,
         // The alert level.
         level: if is_exhausted {

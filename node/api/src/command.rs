@@ -60,11 +60,11 @@ pub async fn issue(
 /// Adds the amounts and the next step to a rejection for insufficient funds or quota. Batches omit them, because
 /// computing funds takes a pass over the running leases.
 fn with_advice(api: &Api, failure: Failure, caller: &Caller, state: &State) -> Failure {
-    let funds = match &failure.problem().rejection {
+    let (tenant, funds) = match &failure.problem().rejection {
         Some(Rejection::AccountBlocked {
             tenant,
             cause: Cause::Funds,
-        }) if caller.sees_common(tenant) => state.funds_of(tenant, state.applied.stamp),
+        }) if caller.sees_common(tenant) => (tenant.clone(), state.funds_of(tenant, state.applied.stamp)),
         Some(Rejection::QuotaExceeded { tenant, asked, .. }) if caller.sees_common(tenant) => {
             let quota = state.tenants.get(tenant).map(|known| known.quota.devices_max);
             let Some(quota) = quota.filter(|quota| quota < asked) else {
@@ -80,9 +80,12 @@ fn with_advice(api: &Api, failure: Failure, caller: &Caller, state: &State) -> F
         return failure;
     };
     let currency = state.currency(state.cluster.tariff);
+    let held = Some(state.held_micros(&tenant, state.applied.stamp)).filter(|held| *held > 0);
     failure.append_detail(&format!(
-        " (balance {}, {} available); {}",
+        " (balance {}, {}{} available); {}",
         display::price(funds.balance_micros, currency),
+        held.map(|held| format!("{} held, ", display::amount(held, currency)))
+            .unwrap_or_default(),
         display::price(gauge.left_micros.max(0), currency),
         top_up::advice(api, state)
     ))

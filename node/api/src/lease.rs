@@ -14,7 +14,7 @@ use holdfast_client::wire::cluster::Applied;
 use holdfast_client::wire::event::{HistoryLine, HistoryWithOutages};
 use holdfast_client::wire::goodput::StallView;
 use holdfast_client::wire::lease::{
-    LeaseAccepted, LeaseList, LeaseOrder, LeaseRenewal, LeaseSize, LeaseView, MemberView,
+    LeaseAccepted, LeaseList, LeaseOrder, LeaseRenewal, LeaseSize, LeaseView, MemberView, NextRate,
 };
 use holdfast_client::wire::options::LeaseRequest;
 use holdfast_proto::command::Command;
@@ -46,6 +46,7 @@ use crate::event::present;
 use crate::event::redact::{redacted, redacted_view};
 use crate::order::alias::Resolved;
 use crate::order::claim::claim;
+use crate::order::plan::{self, Planned};
 use crate::order::{accepted, shares};
 #[doc(hidden)]
 pub use crate::order::{command, conditions, resources};
@@ -67,19 +68,16 @@ pub async fn create(
     request: IdempotencyKey,
     spec: Resolved<LeaseOrder>,
 ) -> Result<Response, Failure> {
-    create_with_options(api, caller, request, spec.with_default_options()).await
+    create_with_options(api, caller, request, Planned(spec.with_default_options(), true)).await
 }
 
 pub(crate) async fn create_with_options(
     State(api): State<Api>,
     caller: Caller,
     IdempotencyKey(request): IdempotencyKey,
-    Resolved(LeaseRequest {
-        order: mut spec,
-        options,
-        ..
-    }): Resolved<LeaseRequest>,
+    Planned(body, names_plan): Planned<LeaseRequest>,
 ) -> Result<Response, Failure> {
+    let (mut spec, options) = (body.order, body.options);
     let tenant = tenant_of(&caller, spec.tenant.clone())?;
     if spec.resume_from.is_some() && spec.checkpoint_dir.is_none() {
         spec.checkpoint_dir = crate::order::resume::inherited_dir(&fresh(&api).await?.state, &tenant, &spec);
@@ -100,6 +98,7 @@ pub(crate) async fn create_with_options(
     check_rack_power(&api.parts().committed.state(), &resource_request, &constraints)?;
     fields.merge(&shares(&spec, api.parts().committed.state().cluster.level));
     fields.merge(&option_fields);
+    fields.merge(&plan::fields(&api.parts().committed.state(), &spec, names_plan));
     fields.merge(&crate::link::of_request(&api, &tenant, &spec, &options).await?);
     let done = issue(&api, &caller, request, command(spec, tenant).with_fields(fields))
         .await
@@ -139,6 +138,10 @@ pub async fn show(
     let lease = id.parse()?;
     let found = find(&api, &caller, &reading, state.array(lease).map_or(lease, Array::run)).await?;
     let mut view = found.ok_or_else(|| Failure::rejected(Rejection::LeaseUnknown { lease }, None))?;
+    view.idle_reservation = state
+        .leases
+        .get(&view.id)
+        .and_then(|lease| state.idle_beside(lease, reading.now));
     view.goodput = crate::goodput::of_lease(&api, &reading, view.id).await;
     Ok(reading.respond(&notice::attach(state, view)))
 }
@@ -387,6 +390,9 @@ pub fn view(state: &Machine, lease: &Lease, now: Timestamp) -> LeaseView {
         devices: lease.devices_now(),
         models: requested.request.models.clone(),
         plan: requested.terms.plan,
+        guest: state.is_guest(lease.id()),
+        idle_reservation: None,
+        next_rate: state.next_rate(lease).map(|(from, rate)| NextRate::new(from.0, rate)),
         isolation: requested.terms.isolation,
         cap_micros: requested.terms.cap_micros,
         currency: currency_of(state, requested.tariff),

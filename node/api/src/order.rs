@@ -2,6 +2,7 @@
 
 pub(crate) mod alias;
 pub(crate) mod claim;
+pub(crate) mod plan;
 pub(crate) mod resume;
 
 use std::collections::BTreeMap;

@@ -23,6 +23,7 @@ use crate::auth::{Caller, tenant_of};
 use crate::command::simulate;
 use crate::order::alias::Resolved;
 use crate::order::claim::{billed_plan, claim_with};
+use crate::order::plan::{self, Planned};
 use crate::order::{command, conditions, fields, resources};
 use crate::problem::Failure;
 use crate::quote::{check_rack_power, explain_constraints};
@@ -39,17 +40,18 @@ pub async fn preview(
     reading: Reading,
     order: Resolved<LeaseOrder>,
 ) -> Result<Response, Failure> {
-    preview_with_options(api, caller, reading, order.with_default_options()).await
+    preview_with_options(api, caller, reading, Planned(order.with_default_options(), true)).await
 }
 
 pub(crate) async fn preview_with_options(
     State(api): State<Api>,
     caller: Caller,
     reading: Reading,
-    Resolved(LeaseRequest { mut order, options, .. }): Resolved<LeaseRequest>,
+    Planned(LeaseRequest { mut order, options, .. }, names_plan): Planned<LeaseRequest>,
 ) -> Result<Response, Failure> {
     let tenant = tenant_of(&caller, order.tenant.clone())?;
-    let option_fields = gate::admit(&api, &caller, None, &tenant, &options).await?;
+    let mut option_fields = gate::admit(&api, &caller, None, &tenant, &options).await?;
+    option_fields.merge(&plan::fields(&reading.state, &order, names_plan));
     let mounts = crate::volume::take_mounts(
         &reading.state,
         &tenant,

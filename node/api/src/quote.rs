@@ -4,6 +4,7 @@
 
 pub(crate) mod compare;
 pub(crate) mod cost;
+pub(crate) mod renewal;
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -36,6 +37,7 @@ use self::cost::{TimeCost, fees, unit_prices};
 use crate::auth::{Caller, tenant_of};
 use crate::order::alias::Resolved;
 use crate::order::claim::{billed_plan, claim_with};
+use crate::order::plan::{self, Planned};
 use crate::order::{conditions, fields, resources};
 use crate::pricing::require_billing;
 use crate::problem::Failure;
@@ -55,17 +57,17 @@ const LABELS_LISTED_MAX: usize = 16;
 #[utoipa::path(post, path = "/v1/quotes", tag = "leases", request_body = LeaseOrder,
     responses((status = 200, description = "Price quote", body = Quote)))]
 pub async fn quote(api: State<Api>, caller: Caller, order: Resolved<LeaseOrder>) -> Result<Response, Failure> {
-    quote_with_options(api, caller, order.with_default_options()).await
+    quote_with_options(api, caller, Planned(order.with_default_options(), true)).await
 }
 
 pub(crate) async fn quote_with_options(
     State(api): State<Api>,
     caller: Caller,
-    Resolved(LeaseRequest { mut order, options, .. }): Resolved<LeaseRequest>,
+    Planned(LeaseRequest { mut order, options, .. }, names_plan): Planned<LeaseRequest>,
 ) -> Result<Response, Failure> {
     require_billed(options.unbilled)?;
     let tenant = tenant_of(&caller, order.tenant.take())?;
-    let option_fields = gate::admit(&api, &caller, None, &tenant, &options).await?;
+    let mut option_fields = gate::admit(&api, &caller, None, &tenant, &options).await?;
     let reading = fresh(&api).await?;
     if order.spot_ceiling_micros.is_some() {
         require_billing(&reading.state)?;
@@ -77,14 +79,20 @@ pub(crate) async fn quote_with_options(
         &mut order,
         crate::volume::copied_root(&options),
     )?;
-    claim_with(&reading.state, &tenant, &mut order, &option_fields, reading.now);
+    option_fields.merge(&plan::fields(&reading.state, &order, names_plan));
+    let is_guest = claim_with(&reading.state, &tenant, &mut order, &option_fields, reading.now);
+    // A gated lease's quote is an upper bound: it uses a commitment too, if that has room when its gate opens.
+    let may_join = option_fields.is_gated() && order.plan == Plan::OnDemand && !names_plan;
+    let idle = (order.reservation.is_none() && order.devices > 0 && !may_join)
+        .then(|| reading.state.idle_reservation(&tenant, &order.models, reading.now));
     order.tenant = Some(tenant);
     check_rack_power(&reading.state, &resources(order.clone()), &conditions(&order))?;
-    let quote = price_tasks(
+    let mut quote = price_tasks(
         &reading.state,
         order,
         option_fields.array.map_or(1, |spec| spec.count()),
     )?;
+    (quote.guest, quote.idle_reservation) = (is_guest, idle.flatten());
     let mut response = (StatusCode::OK, axum::Json(&quote)).into_response();
     reading.add_headers(&mut response);
     Ok(response)
@@ -311,12 +319,23 @@ pub fn price(state: &Machine, order: &LeaseOrder) -> Result<Quote, Rejection> {
     let tenant = order.tenant.clone();
     let tenant = tenant.unwrap_or_else(|| "default".parse().expect("a valid name"));
     let fees = fees(state, &tenant, Span(order.duration_ms), Span(order.grace_ms));
-    let terms = fees.clone().unwrap_or_default();
-    let offers = models_to_price(state, &tenant, order)?
-        .iter()
-        .map(|model| offer(state, &tenant, &terms, order, model))
-        .collect::<Result<Vec<_>, _>>()?;
+    let quote = price_models(state, &tenant, order, &models_to_price(state, &tenant, order)?, fees)?;
     state.check_tenancy(&tenant, &resources(order.clone()), &conditions(order), &fields(order))?;
+    Ok(quote)
+}
+
+fn price_models(
+    state: &Machine,
+    tenant: &TenantId,
+    order: &LeaseOrder,
+    models: &[Name],
+    fees: Option<Fees>,
+) -> Result<Quote, Rejection> {
+    let terms = fees.clone().unwrap_or_default();
+    let offers = models
+        .iter()
+        .map(|model| offer(state, tenant, &terms, order, model))
+        .collect::<Result<Vec<_>, _>>()?;
     let highest = offers.iter().map(|offer| offer.most_micros).max().unwrap_or(0);
     let most_micros = order.cap_micros.map_or(highest, |cap| cap.min(highest));
     let currency = state.currency(state.cluster.tariff);
@@ -329,6 +348,8 @@ pub fn price(state: &Machine, order: &LeaseOrder) -> Result<Quote, Rejection> {
         fees,
         reservation: order.reservation,
         overage: order.reservation.is_none() && billed_plan(state, order.plan) != order.plan,
+        guest: false,
+        idle_reservation: None,
     })
 }
 

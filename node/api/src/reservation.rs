@@ -123,6 +123,9 @@ pub async fn quote(
     let micros_per_hour = state
         .reservation_rate(&tenant, &allocations, order.months)
         .map_err(rejected)?;
+    state
+        .check_reservation_terms(&tenant, window, micros_per_hour, reading.now)
+        .map_err(rejected)?;
     let (currency, fees) = (
         state.currency(state.cluster.tariff),
         fees(state, &tenant, Span(0), Span(0)),
@@ -291,11 +294,12 @@ fn view(state: &Machine, reserved: &ReservationRecord, now: Timestamp) -> Reserv
         total_micros: price(Span(elapsed.0 + remaining.0)),
         cancelled_micros: state.cancellation_micros(reserved, now).max(price(elapsed)),
         months: state.commitment_months(made.reservation),
+        suspended: state.is_suspended(made.reservation),
     }
 }
 
 /// Cancels a reservation, charging the time held and at least 10 % of the total; a commitment owes its remaining term.
-/// Leases that claim it must be released first.
+/// Leases that name it must be released first.
 #[utoipa::path(delete, path = "/v1/reservations/{reservation}", tag = "reservations",
     params(("reservation" = String, Path, description = "Reservation ID")),
     responses((status = 200, description = "Reservation cancelled", body = ReservationCancelled)))]

@@ -297,6 +297,7 @@ fn cluster_routes() -> Vec<Route> {
         route::<lease::__path_show, _, _>(AuthPolicy::Reads, lease::show),
         route::<lease::__path_release, _, _>(AuthPolicy::Leases, lease::release),
         route::<lease::__path_renew, _, _>(AuthPolicy::Leases, lease::renew),
+        route::<quote::renewal::__path_quote, _, _>(AuthPolicy::Leases, quote::renewal::quote),
         route::<lease::__path_resize, _, _>(AuthPolicy::Leases, lease::resize),
         route::<lease::__path_migrate, _, _>(AuthPolicy::Leases, lease::migrate),
         route::<checkpoint::__path_list, _, _>(AuthPolicy::Reads, checkpoint::list),

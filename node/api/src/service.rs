@@ -24,7 +24,7 @@ use crate::Api;
 use crate::auth::{Caller, OfTenant, tenant_of};
 use crate::body::{IdempotencyKey, JsonBody};
 use crate::command::issue;
-use crate::order::alias::Resolved;
+use crate::order::plan::{self, Planned};
 use crate::problem::Failure;
 use crate::read::Reading;
 
@@ -80,7 +80,7 @@ pub(crate) async fn create(
     State(api): State<Api>,
     caller: Caller,
     IdempotencyKey(request): IdempotencyKey,
-    Resolved(WithOptions { order, options, .. }): Resolved<WithOptions<ServiceOrder, ServiceRequestOptions>>,
+    Planned(WithOptions { order, options, .. }, names_plan): Planned<WithOptions<ServiceOrder, ServiceRequestOptions>>,
 ) -> Result<Response, Failure> {
     let ServiceOrder {
         name,
@@ -99,7 +99,10 @@ pub(crate) async fn create(
     let mounts = admitted.mounts.as_deref_mut().unwrap_or_default();
     revise::pin(&api, (&caller, request), &name.tenant, mounts).await?;
     crate::upload::measure(&api, &name.tenant, &mut instance.job).await?;
+    let declines = options.use_commitments.map_or(names_plan, |uses| !uses);
+    let choice = plan::fields(&api.parts().committed.state(), &instance, declines);
     let mut template = template::of_order(&name, instance, health)?;
+    template.fields.merge(&choice);
     (template.fields.cuda_min, template.fields.mounts) = (admitted.cuda_min, admitted.mounts);
     template.fields.own_network = options.own_network.filter(|own| *own);
     let done = issue(
@@ -170,11 +173,11 @@ pub(crate) async fn update(
     IdempotencyKey(request): IdempotencyKey,
     Path(name): Path<String>,
     Query(query): Query<OfTenant>,
-    Resolved(WithOptions { order, options, .. }): Resolved<WithOptions<ServiceUpdate, ServiceRequestOptions>>,
+    Planned(WithOptions { order, options, .. }, names_plan): Planned<WithOptions<ServiceUpdate, ServiceRequestOptions>>,
 ) -> Result<Response, Failure> {
     let (name, settings) = (name_of(&caller, query.tenant, &name)?, order.settings.clone());
     settings.iter().try_for_each(check_time_zones)?;
-    let template = revise::next(&api, (&caller, request), &name, order, &options).await?;
+    let template = revise::next(&api, (&caller, request), &name, (order, names_plan), &options).await?;
     Ok(issue(
         &api,
         &caller,

@@ -14,6 +14,7 @@ mod billing;
 pub mod calendar;
 mod capacity;
 pub mod cluster_view;
+mod commitments;
 mod cpu_only;
 mod defrag;
 mod demand;
@@ -181,6 +182,8 @@ impl Scheduler {
         commands.extend(self.lease_timer.step(now_ms, state));
         commands.extend(self.drains.step(now_ms, stamp, state));
         commands.extend(self.reservations.step(now_ms, stamp, state));
+        // A placement that is planned beside an exchange could choose the GPUs that the exchange takes.
+        let may_place = !commands.iter().any(commitments::is_exchange);
         commands.extend(self.elastic.step(now_ms, stamp, state));
         commands.extend(self.retention.step(now_ms, stamp, state));
         commands.extend(self.holds.step(now_ms, state));
@@ -189,7 +192,7 @@ impl Scheduler {
         let holds = self.backfill.values().filter_map(|(_, hold)| hold.as_ref());
         commands.extend(self.rebalancer.step(now_ms, stamp, state, holds));
         commands.extend(self.fleet.step(now_ms, stamp, state));
-        if self.planned_index != Some(state.applied.index) {
+        if may_place && self.planned_index != Some(state.applied.index) {
             commands.extend(self.placements(now_ms, stamp, state));
             self.planned_index = Some(state.applied.index);
         }
@@ -317,7 +320,10 @@ impl Scheduler {
                 Outcome::Placed(allocations) => {
                     commands.push(self.commit(now_ms, &mut pass, state, lease, allocations))
                 }
-                Outcome::Waits(reason) => commands.extend(self.report_reason(now_ms, state, lease, || reason)),
+                Outcome::Waits(reason) => {
+                    self.reservations.notice_waiter(state, id);
+                    commands.extend(self.report_reason(now_ms, state, lease, || reason));
+                }
                 Outcome::NoRoom(demand) => {
                     if pass.held.is_none() && hold_tries < HOLD_TRIES_MAX {
                         hold_tries += 1;
@@ -436,6 +442,11 @@ impl Scheduler {
                 reservation: reserved.made.reservation,
                 from,
             });
+        }
+        if state.is_guest(lease.id())
+            && let Some(named) = state.named_waiters(reserved.made.reservation).next()
+        {
+            return Outcome::Waits(Reason::GivesWay { lease: named.id() });
         }
         let demand = match request::ready(state, &mut pass.limits, lease, stamp) {
             Ok(demand) => demand,

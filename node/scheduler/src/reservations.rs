@@ -8,7 +8,7 @@ use std::sync::Arc;
 use holdfast_proto::command::Command;
 use holdfast_proto::device::Grade;
 use holdfast_proto::displacement::{Cause, ReservedCause};
-use holdfast_proto::id::NodeId;
+use holdfast_proto::id::{LeaseId, NodeId};
 use holdfast_proto::node::NodeStatus;
 use holdfast_proto::reservation::{MoveReservation, Reservation, Window};
 use holdfast_proto::time::Timestamp;
@@ -18,6 +18,7 @@ use holdfast_storage::machine::calendar::ReservationRecord;
 use holdfast_storage::machine::state::{Lease, Slot};
 
 use crate::calendar::book;
+use crate::commitments;
 
 /// Interval between checks. A proposal that has not been applied by then is repeated.
 const CHECK_INTERVAL_MS: u64 = 1_000;
@@ -27,9 +28,17 @@ const COMMANDS_MAX: usize = 64;
 #[derive(Debug, Default)]
 pub(crate) struct Reservations {
     checked_ms: Option<u64>,
+    newest_waiter: Option<LeaseId>,
 }
 
 impl Reservations {
+    /// Brings the next check forward if a new lease waits for the reservation that it names. Guests may be in its way.
+    pub(crate) fn notice_waiter(&mut self, state: &State, lease: LeaseId) {
+        if Some(lease) > self.newest_waiter && state.claim_of(lease).is_some() && !state.is_guest(lease) {
+            (self.newest_waiter, self.checked_ms) = (Some(lease), None);
+        }
+    }
+
     /// Returns the commands that are due.
     pub(crate) fn step(&mut self, now_ms: u64, stamp: Timestamp, state: &State) -> Vec<Command> {
         if state.reservations.is_empty() || self.checked_ms.is_some_and(|at| now_ms < at + CHECK_INTERVAL_MS) {
@@ -62,6 +71,9 @@ impl Reservations {
             } else {
                 None
             };
+            if moved.is_none() {
+                commands.extend(commitments::step(state, record, stamp).into_iter().map(Command::from));
+            }
             may_relocate &= moved.is_none();
             commands.extend(moved);
         }
@@ -78,10 +90,11 @@ fn blocking_leases(state: &State, record: &ReservationRecord, now: Timestamp) ->
         .flat_map(|allocation| &allocation.devices);
     let holders = devices.flat_map(|device| state.holders(*device));
     let leases = holders.filter_map(|holder| state.leases.get(&holder.lease));
-    let (claimed, from) = (Some(record.made.reservation), record.made.window.from);
+    let from = record.made.window.from;
     let blocking = leases.filter(|lease| lease.keeps_placement() && state.must_leave(lease, from, now));
+    // A lease on an earlier reservation of the same GPUs gets an expiry that fits when it starts.
     blocking
-        .filter(|lease| state.claim_of(lease.id()) != claimed)
+        .filter(|lease| state.claim_of(lease.id()).is_none())
         .cloned()
         .collect()
 }
@@ -91,7 +104,12 @@ fn relocation(state: &State, record: &ReservationRecord, now: Timestamp) -> Opti
     let reservation = &record.made;
     let unable = state.unable_to_start(reservation.reservation);
     let failing_nodes: Vec<_> = unable.into_iter().map(|(node, _)| node).collect();
-    let reason = unusable_reason(state, reservation, &failing_nodes)?;
+    let reason = match state.is_suspended(reservation.reservation) {
+        true => state
+            .may_hold_gpus(reservation, now)
+            .then(|| "its tenant's funds cover it again".to_owned())?,
+        false => unusable_reason(state, reservation, &failing_nodes)?,
+    };
     let mut claimants = state.claimants(reservation.reservation);
     if claimants.any(|lease| lease.keeps_placement() || state.failover_wait(lease, now).is_some()) {
         return None;

@@ -8,6 +8,7 @@ use serde_json::{Value, json};
 
 use super::cpu::CpuTerms;
 use super::tax::TaxRate;
+use super::terms::ReservationTerms;
 use super::zone::{UtcOffset, Zone};
 use crate::device::ModelName;
 use crate::id::TenantId;
@@ -146,6 +147,13 @@ pub struct Policy {
     /// The storage quota of a tenant that is created without one; unset for 4 TiB in a sandbox.
     #[serde(skip_serializing_if = "is_default")]
     pub new_tenant_storage_bytes_max: Option<u64>,
+    /// Limits on new reservations and commitments.
+    #[serde(skip_serializing_if = "is_default")]
+    pub reservations: ReservationTerms,
+    /// How long a running service keeps its prices after a change of tariff; unset for 7 days. Always read from the
+    /// current policy.
+    #[serde(skip_serializing_if = "is_default")]
+    pub service_notice: Option<Span>,
 }
 
 fn is_default<T: Default + PartialEq>(value: &T) -> bool {
@@ -216,6 +224,8 @@ impl Default for Policy {
             keep_unpaid: None,
             trial_credit_micros: None,
             new_tenant_storage_bytes_max: None,
+            reservations: ReservationTerms::default(),
+            service_notice: None,
         }
     }
 }
@@ -277,13 +287,17 @@ impl Policy {
             tax_included sla_objective_ppm sla_tiers lost_work_max new_tenant_credit_limit_micros
             new_tenant_devices_max time_zone utc_offsets language first_invoice_number seller_tax_id tenant_tax_ids
             due_days credit_notes gpu_hours csv_bom cpu keep_unpaid trial_credit_micros new_tenant_storage_bytes_max
+            reservations service_notice
         }
     }
 
     /// Returns the cluster version that can decode it.
     #[must_use]
     pub fn version(&self) -> u32 {
-        if self.new_tenant_storage_bytes_max.is_some() {
+        if self.new_tenant_storage_bytes_max.is_some()
+            || self.reservations != ReservationTerms::default()
+            || self.service_notice.is_some()
+        {
             return crate::version::RELEASE_0_4;
         }
         if self.trial_credit_micros.is_some() {

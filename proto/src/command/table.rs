@@ -146,6 +146,9 @@ impl Command {
             Self::Billing { action } => match &**action {
                 crate::billing::Action::SetTariff(change) => Some(change.policy.version()),
                 crate::billing::Action::Rewind { .. } => Some(crate::version::ACCOUNTING),
+                crate::billing::Action::Assign { .. } | crate::billing::Action::Exchange { .. } => {
+                    Some(crate::version::RELEASE_0_4)
+                }
                 _ => None,
             },
             Self::CreateLeaseWith(create) => create.conditions.iter().map(Condition::level).max(),

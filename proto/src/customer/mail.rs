@@ -3,9 +3,10 @@
 use crate::billing::month::Month;
 use crate::billing::policy::Language;
 use crate::failover::Interruption;
-use crate::id::{Cursor, LeaseId, Name, TenantId};
+use crate::id::{Cursor, LeaseId, Name, ReservationId, TenantId};
 use crate::lease::EndReason;
 use crate::time::Timestamp;
+use crate::version;
 use crate::volume::UnpaidNotice;
 
 /// Outbox size per tenant at which notifications about individual jobs are dropped.
@@ -92,6 +93,54 @@ named! {
             /// What happened.
             interruption: Interruption,
         },
+        /// The recipient was invited to the tenant.
+        Invited,
+        /// The recipient's sign-up has created the tenant.
+        Welcome,
+        /// A payment was credited.
+        Receipt {
+            /// Its amount.
+            micros: u64,
+            /// Its currency.
+            currency: String,
+            /// Its reference.
+            reference: String,
+        },
+        /// A reservation was suspended for lack of funds.
+        Suspended {
+            /// The reservation.
+            reservation: ReservationId,
+        },
+        /// A service's instances move to a new price.
+        Repriced {
+            /// The service.
+            service: Name,
+            /// When the price applies.
+            from: Timestamp,
+            /// The new rate of one instance.
+            micros_per_hour: u64,
+            /// The currency.
+            currency: String,
+        },
+        /// To the operator: a payment is disputed.
+        Disputed {
+            /// The disputed amount.
+            micros: u64,
+            /// Its currency.
+            currency: String,
+            /// The payment's reference.
+            reference: String,
+        },
+        /// To the operator: a sign-up awaits approval.
+        Applied {
+            /// The applicant.
+            person: String,
+        },
+        /// To the operator: a tenant's reservation was suspended.
+        Unfunded {
+            /// The reservation.
+            reservation: ReservationId,
+        },
     }
 
     /// A message to one recipient.
@@ -104,5 +153,31 @@ named! {
         pub created: Timestamp,
         /// Its content.
         pub topic: MailTopic,
+    }
+}
+
+impl MailTopic {
+    /// Has no wildcard, so that a new topic must state its cluster version.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn version(&self) -> u32 {
+        match self {
+            Self::LowBalance { .. }
+            | Self::Stopped { .. }
+            | Self::OverBudget { .. }
+            | Self::Unpaid { .. }
+            | Self::Invoice { .. }
+            | Self::Ended { .. }
+            | Self::Approved => version::SELF_SERVICE,
+            Self::Interrupted { .. }
+            | Self::Invited
+            | Self::Welcome
+            | Self::Receipt { .. }
+            | Self::Suspended { .. }
+            | Self::Repriced { .. }
+            | Self::Disputed { .. }
+            | Self::Applied { .. }
+            | Self::Unfunded { .. } => version::RELEASE_0_4,
+        }
     }
 }

@@ -6,6 +6,7 @@
 //! backups include.
 
 mod accrual;
+mod cover;
 pub(super) mod coverage;
 pub mod funds;
 pub(super) mod gaps;
@@ -17,6 +18,7 @@ mod outages;
 mod period;
 mod price;
 pub(super) mod reopen;
+mod repricing;
 pub(super) mod review;
 mod rounding;
 pub(super) mod runtime;
@@ -32,6 +34,7 @@ use holdfast_proto::billing::account::{Account, Level, Scope};
 use holdfast_proto::billing::ledger::{Book, Entry, ImportPosition, Item, Kind, Record};
 use holdfast_proto::billing::month::Month;
 use holdfast_proto::billing::policy::{Policy, SpotPrice, TariffChange};
+use holdfast_proto::billing::tax::TaxRate;
 use holdfast_proto::device::ModelName;
 use holdfast_proto::fields::Entity;
 use holdfast_proto::id::{Cursor, Epoch, LeaseId, NodeId, ProjectId, ReservationId, TenantId};
@@ -84,6 +87,7 @@ macro_rules! book_maps {
         $each!(32, tombstones);
         $each!(33, gaps);
         $each!(34, unconfirmed);
+        $each!(35, tax_changes);
     };
 }
 pub(super) use book_maps;
@@ -149,6 +153,8 @@ pub struct Books {
     pub(super) obsolete: Map<Entity, u8>,
     /// Removed nodes whose records were garbage-collected.
     pub(super) tombstones: Map<NodeId, ()>,
+    /// The tax rate that a later tariff gave a lease, by the log indexes of its request and of the change.
+    pub(super) tax_changes: Map<(u64, u64), TaxRate>,
 }
 
 stored! {

@@ -7,10 +7,11 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use holdfast_proto::billing::policy::billed_grace;
 use holdfast_proto::condition::{self, Condition};
 use holdfast_proto::device::ModelName;
 use holdfast_proto::id::{DeviceId, LeaseId, NodeId, ReservationId, TenantId};
-use holdfast_proto::lease::{LeaseStatus, Plan};
+use holdfast_proto::lease::{LeaseStatus, Plan, Terms};
 use holdfast_proto::limits::SPOT_RUN_MS_MIN;
 use holdfast_proto::placement::Allocation;
 use holdfast_proto::reservation::{Reservation, Window};
@@ -76,6 +77,12 @@ pub fn peak(all: &[(Window, u64)], within: Window) -> u64 {
     // The sum can only increase at the start of a window.
     let begins = all.iter().map(|(window, _)| window.from.max(within.from));
     begins.filter(|at| within.has(*at)).map(sum_at).max().unwrap_or(0)
+}
+
+/// Whether a guest may run beyond its commitment. One that is stopping at the commitment's end would have the rest of a
+/// long grace period free.
+pub(super) fn may_outlast(terms: &Terms) -> bool {
+    billed_grace(terms.grace) == Span(0)
 }
 
 impl Lease {
@@ -176,12 +183,16 @@ impl State {
         if lease.requested.terms.plan == Plan::Spot || self.reservations.is_empty() {
             return None;
         }
+        let mut from = now;
         if let Some(claimed) = self.claim_of(lease.id()) {
             let reserved = self.reservations.get(&claimed);
-            return Some(reserved.map_or(now, |reserved| reserved.made.window.until));
+            from = reserved.map_or(now, |reserved| reserved.made.window.until);
+            if !(self.is_guest(lease.id()) && may_outlast(&lease.requested.terms)) {
+                return Some(from);
+            }
         }
         let members = lease.placement.iter().flat_map(|placement| &placement.members);
-        self.reserved_from(members.map(|member| &member.allocation), now)
+        self.reserved_from(members.map(|member| &member.allocation), from)
     }
 
     /// Returns the expiry of a lease that first starts at `now`, capped so that its grace period ends by
@@ -261,13 +272,18 @@ impl State {
         let open = self
             .reservations_of(tenant)
             .filter(|record| record.made.window.has(now) && Some(record.made.reservation) != except);
-        open.fold(0, |sum: u32, record| {
-            let devices: usize = record.made.allocations.iter().map(|part| part.devices.len()).sum();
-            let claimed = self.claimants(record.made.reservation).map(|lease| lease.devices);
-            let claimed = claimed.fold(0_u32, u32::saturating_add);
-            let devices = u32::try_from(devices).unwrap_or(u32::MAX);
-            sum.saturating_add(devices.saturating_sub(claimed))
-        })
+        open.map(|record| self.unclaimed_of(record))
+            .fold(0, u32::saturating_add)
+    }
+
+    /// Counts a reservation's GPUs that no lease has claimed.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn unclaimed_of(&self, record: &ReservationRecord) -> u32 {
+        let devices: usize = record.made.allocations.iter().map(|part| part.devices.len()).sum();
+        let claimed = self.claimants(record.made.reservation).map(|lease| lease.devices);
+        let claimed = claimed.fold(0_u32, u32::saturating_add);
+        u32::try_from(devices).unwrap_or(u32::MAX).saturating_sub(claimed)
     }
 
     /// Returns a lease's maximum GPU count: its latest resize target, or else the requested maximum.

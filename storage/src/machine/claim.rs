@@ -35,7 +35,7 @@ impl State {
             |record: &&ReservationRecord| record.made.window.has(now) && record.made.window.until > earliest_end;
         let candidates = self.reservations_of(tenant).map(|record| &**record).filter(current);
         let best = candidates
-            .filter(|record| fits_reservation(self, record, request, conditions))
+            .filter(|record| fits_reservation(self, record, (request, conditions), false))
             .min_by_key(|record| {
                 let until = record.made.window.until;
                 let is_degraded = self.available_to(record).len() < record.made.request.devices_min as usize;
@@ -56,12 +56,13 @@ impl State {
     }
 }
 
-/// Whether a request fits beside the leases that claim the reservation, waiting ones included.
-fn fits_reservation(
+/// Whether a request fits beside the leases that claim the reservation, waiting ones included. Guests count only against
+/// another guest.
+pub(super) fn fits_reservation(
     state: &State,
     reserved: &ReservationRecord,
-    request: &ResourceRequest,
-    conditions: &[Condition],
+    (request, conditions): (&ResourceRequest, &[Condition]),
+    is_guest: bool,
 ) -> bool {
     let allocations = &reserved.made.allocations;
     let nodes: Vec<_> = allocations.iter().map(|part| part.node).collect();
@@ -95,7 +96,7 @@ fn fits_reservation(
     // A lease that is ending frees its GPUs within its grace period. Waiting for that is better than paying overage.
     let staying = state
         .claimants(reserved.made.reservation)
-        .filter(|lease| state.gate(lease).is_none());
+        .filter(|lease| state.gate(lease).is_none() && (is_guest || !state.is_guest(lease.id())));
     let staying = staying.filter(|lease| lease.end_reason().is_none()).map(|lease| {
         let request = &lease.requested.request;
         let devices = lease.devices_now().max(request.devices_min);

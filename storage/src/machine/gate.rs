@@ -169,7 +169,8 @@ impl State {
         if reserved.is_some_and(|reserved| self.applied.stamp < reserved.made.window.from) {
             return Some(Step::Wait(Wait::Reservation));
         }
-        let wait = self.account_hold(lease).map(Wait::Account);
+        let is_free = self.is_uncharged(lease) || room.claim(lease).is_some();
+        let wait = self.hold_on(lease, is_free).map(Wait::Account);
         let wait = wait
             .or_else(|| self.busy_volume(lease))
             .or_else(|| room.obstacle(lease));

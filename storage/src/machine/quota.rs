@@ -47,7 +47,7 @@ impl LimitUsage {
         self.micros_per_hour = self.micros_per_hour.saturating_sub(other.micros_per_hour);
     }
 
-    fn of(&self, model: &ModelName) -> u32 {
+    pub(super) fn of(&self, model: &ModelName) -> u32 {
         self.models.get(model).copied().unwrap_or(0)
     }
 }

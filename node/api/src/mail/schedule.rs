@@ -13,9 +13,13 @@ const SERVER_BACKOFF_MS_MAX: u64 = 5 * 60_000;
 const MESSAGE_BACKOFF_MS_MAX: u64 = 30 * 60_000;
 /// How long a recipient must be rejected without a clear reason; RFC 5321 suggests giving up after four to five days.
 const AMBIGUOUS_REJECTION_MS_MAX: u64 = 5 * 86_400_000;
+/// An unexplained rejection most likely means an unknown address, and servers block senders that keep trying those. It
+/// may also be a server that denies relaying, so the operator has this long to react to the alert.
+const UNEXPLAINED_REJECTION_MS_MAX: u64 = 6 * 3_600_000;
 
 #[derive(Default)]
 struct Backoff {
+    is_unexplained: bool,
     delay_ms: u64,
     failed_ms: u64,
 }
@@ -38,6 +42,7 @@ pub(super) struct Schedule {
     last_tenant: Option<TenantId>,
     /// When the server last accepted a message.
     accepted_ms: u64,
+    has_accepted: bool,
     /// Delivered or abandoned, but not yet recorded in the log.
     pub(super) done: BTreeSet<MailId>,
 }
@@ -55,7 +60,10 @@ impl Schedule {
         let (mut queued_per_tenant, mut due) = (BTreeMap::new(), BTreeMap::new());
         for (id, mail) in outbox.filter(|(id, _)| !self.done.contains(id)) {
             let backoff = self.deferred.get(id);
-            if backoff.is_none_or(|backoff| backoff.has_elapsed(now_ms)) {
+            // Once the server has accepted another message, one more attempt settles an unexplained rejection.
+            let is_due =
+                |backoff: &Backoff| backoff.has_elapsed(now_ms) || (backoff.is_unexplained && self.has_accepted);
+            if backoff.is_none_or(is_due) {
                 let round = *queued_per_tenant
                     .entry(&id.tenant)
                     .and_modify(|round| *round += 1)
@@ -84,7 +92,8 @@ impl Schedule {
             .as_ref()
             .is_some_and(|earlier| self.accepted_ms > earlier.failed_ms);
         match fault {
-            None => (self.server, self.accepted_ms) = (Backoff::default(), now_ms),
+            None => (self.server, self.accepted_ms, self.has_accepted) = (Backoff::default(), now_ms, true),
+            Some(Fault::Unexplained) if self.has_accepted || age_ms > UNEXPLAINED_REJECTION_MS_MAX => {}
             Some(Fault::Recipient) => {}
             Some(Fault::Unclear | Fault::Message) if age_ms > AMBIGUOUS_REJECTION_MS_MAX && others_accepted => {}
             Some(fault) => {
@@ -92,6 +101,10 @@ impl Schedule {
                     self.server_failed(now_ms);
                 }
                 let mut backoff = earlier.unwrap_or_default();
+                backoff.is_unexplained = fault == Fault::Unexplained;
+                if backoff.is_unexplained {
+                    backoff.delay_ms = MESSAGE_BACKOFF_MS_MAX;
+                }
                 backoff.fail(now_ms, MESSAGE_BACKOFF_MS_MAX);
                 self.deferred.insert(id.clone(), backoff);
                 return false;
@@ -123,6 +136,21 @@ mod tests {
             (batch.len(), batch[0].0, batch[1].0),
             (BATCH_MAX, &outbox[0], &outbox[100])
         );
+    }
+
+    #[test]
+    fn an_unexplained_rejection_is_retried_rarely_and_only_until_other_messages_pass() {
+        let (mut schedule, unknown) = (Schedule::default(), id("blue", 1));
+        let is_due = |schedule: &Schedule, now_ms| !schedule.next([(&unknown, ())].into_iter(), now_ms).is_empty();
+        assert!(!schedule.attempted(&unknown, Some(Fault::Unexplained), 0, 1));
+        assert_eq!(
+            [60_000, MESSAGE_BACKOFF_MS_MAX + 1].map(|now_ms| is_due(&schedule, now_ms)),
+            [false, true]
+        );
+        assert!(schedule.attempted(&id("red", 2), None, 0, 2));
+        assert!(is_due(&schedule, 3) && schedule.attempted(&unknown, Some(Fault::Unexplained), 0, 3));
+        let old = UNEXPLAINED_REJECTION_MS_MAX + 1;
+        assert!(Schedule::default().attempted(&unknown, Some(Fault::Unexplained), old, 1));
     }
 
     #[test]

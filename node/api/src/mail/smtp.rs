@@ -27,6 +27,8 @@ pub(super) enum Fault {
     Message,
     /// A permanent rejection of `RCPT` that does not blame the address. Servers also deny relaying and senders there.
     Unclear,
+    /// A permanent rejection of `RCPT` without an enhanced status code, as from servers that do not know the address.
+    Unexplained,
     /// A permanent rejection of the recipient's address.
     Recipient,
 }
@@ -54,13 +56,13 @@ impl Fault {
 
     fn of_recipient(error: &Error) -> Self {
         let reply = error.source().map(ToString::to_string).unwrap_or_default();
-        let is_bad = reply
-            .split_whitespace()
-            .next()
-            .is_some_and(|code| BAD_RECIPIENT.contains(&code));
+        let code = reply.split_whitespace().next().filter(|word| word.starts_with("5."));
         match Self::of_message(error) {
-            Self::Message if error.is_permanent() && is_bad => Self::Recipient,
-            Self::Message if error.is_permanent() => Self::Unclear,
+            Self::Message if error.is_permanent() => match code {
+                Some(code) if BAD_RECIPIENT.contains(&code) => Self::Recipient,
+                Some(_) => Self::Unclear,
+                None => Self::Unexplained,
+            },
             fault => fault,
         }
     }

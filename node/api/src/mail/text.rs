@@ -1,7 +1,7 @@
 //! The subject and text of each message, in English and Simplified Chinese.
 
 use holdfast_client::segment;
-use holdfast_proto::billing::display::amount;
+use holdfast_proto::billing::display::{amount, price};
 use holdfast_proto::billing::month::Month;
 use holdfast_proto::billing::policy::Language;
 use holdfast_proto::customer::mail::{Contact, Mail, MailTopic};
@@ -24,6 +24,9 @@ macro_rules! localized {
         }
     };
 }
+
+// After the macro, which it uses.
+mod account;
 
 /// A subject, and paragraphs of which the empty ones are left out.
 type Content = (String, Vec<String>);
@@ -75,17 +78,28 @@ impl<'a> Writer<'a> {
                 workspace,
                 interruption,
             } => self.interrupted(workspace, interruption),
-            MailTopic::Approved => (
-                localized!(self, "Your account is ready", "您的账户已开通"),
-                vec![
-                    localized!(
-                        self,
-                        "Your sign-up was approved. You can now sign in to the account {tenant}.",
-                        "您的注册申请已通过，现在可以登录账户 {tenant}。"
-                    ),
-                    self.link(localized!(self, "Sign in:", "登录："), ""),
-                ],
-            ),
+            MailTopic::Approved => self.approved(tenant),
+            MailTopic::Invited => self.invited(tenant),
+            MailTopic::Welcome => self.welcome(tenant),
+            MailTopic::Receipt {
+                micros,
+                currency,
+                reference,
+            } => self.receipt(tenant, at, &amount(*micros, currency), reference),
+            MailTopic::Suspended { reservation } => self.suspended(tenant, at, *reservation),
+            MailTopic::Repriced {
+                service,
+                from,
+                micros_per_hour,
+                currency,
+            } => self.repriced(service, *from, &price(*micros_per_hour, currency)),
+            MailTopic::Disputed {
+                micros,
+                currency,
+                reference,
+            } => self.disputed(tenant, &amount(*micros, currency), reference),
+            MailTopic::Applied { person } => self.applied(person),
+            MailTopic::Unfunded { reservation } => self.unfunded(tenant, at, *reservation),
         };
         self.add_signature(content, at)
     }
@@ -115,12 +129,21 @@ impl<'a> Writer<'a> {
                 "按每小时 {rate} 计算，预计可用至 {end}。"
             )
         });
+        let held = Some(self.state.held_micros(tenant, self.state.applied.stamp)).filter(|held| *held > 0);
+        let held = held.map(|held| amount(held, currency)).map(|held| {
+            localized!(
+                self,
+                "Another {held} is held for its commitments and running workloads.",
+                "另有 {held} 已为包期资源和运行中的任务预留。"
+            )
+        });
         let paragraphs = vec![
             localized!(
                 self,
                 "The account {tenant} had {left} left to spend at {time}.",
                 "截至 {time}，账户 {tenant} 的可用金额为 {left}。"
             ),
+            held.unwrap_or_default(),
             forecast.unwrap_or_default(),
             localized!(
                 self,

@@ -50,8 +50,8 @@ impl<T: NamesModels> Resolved<T> {
         Self(body)
     }
 
-    pub(crate) fn with_default_options<O: Default>(self) -> Resolved<WithOptions<T, O>> {
-        Resolved(WithOptions::new(self.0, O::default()))
+    pub(crate) fn with_default_options<O: Default>(self) -> WithOptions<T, O> {
+        WithOptions::new(self.0, O::default())
     }
 }
 

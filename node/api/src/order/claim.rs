@@ -1,4 +1,4 @@
-//! Matches a lease under the reserved plan to one of its tenant's reservations.
+//! Matches a lease that names no reservation to one of its tenant's reservations.
 
 use holdfast_client::wire::lease::LeaseOrder;
 use holdfast_proto::fields::Fields;
@@ -7,7 +7,7 @@ use holdfast_proto::lease::Plan;
 use holdfast_proto::time::{Span, Timestamp};
 use holdfast_storage::machine::state::State as Machine;
 
-use super::{conditions, resources};
+use super::{base_command, conditions, resources};
 
 /// Returns the plan that the state machine records for a lease: reserved prices belong to reservations.
 pub(crate) fn billed_plan(state: &Machine, plan: Plan) -> Plan {
@@ -26,10 +26,23 @@ pub(crate) fn claim(state: &Machine, tenant: &TenantId, order: &mut LeaseOrder, 
     order.reservation = state.reservation_for(tenant, &resources(order.clone()), &conditions(order), lengths, now);
 }
 
-/// As [`claim`]. A gated lease also takes a reservation that is full now, as it does in the state machine.
-pub(crate) fn claim_with(state: &Machine, tenant: &TenantId, order: &mut LeaseOrder, fields: &Fields, now: Timestamp) {
+/// Chooses a request's reservation as the state machine does. Returns whether that is a commitment that it uses by
+/// default.
+pub(crate) fn claim_with(
+    state: &Machine,
+    tenant: &TenantId,
+    order: &mut LeaseOrder,
+    fields: &Fields,
+    now: Timestamp,
+) -> bool {
     claim(state, tenant, order, now);
     if fields.is_gated() {
+        // It also takes a reservation that is full now, and looks for a commitment only when its gate opens.
         claim(&state.without_claims(), tenant, order, now);
+        return false;
     }
+    let lease = base_command(order.clone(), tenant.clone());
+    let host = state.commitment_for(tenant, (&lease.request, &lease.terms, &conditions(order), fields), now);
+    order.reservation = order.reservation.or(host);
+    host.is_some()
 }

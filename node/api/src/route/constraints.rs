@@ -9,6 +9,7 @@ use holdfast_proto::billing::account::REFERENCE_BYTES_MAX;
 use holdfast_proto::billing::money::WHOLE_PPM;
 use holdfast_proto::billing::month::Month;
 use holdfast_proto::billing::policy::{COMMITMENT_MONTHS_MAX, DUE_DAYS_MAX, FREE_GRACE, LOST_WORK_MAX, SLA_TIERS_MAX};
+use holdfast_proto::billing::terms::SERVICE_NOTICE_MAX;
 use holdfast_proto::checkpoint::{RETENTION_MAX, RETRIES_MAX};
 use holdfast_proto::condition::{PREFERRED_MAX, WEIGHT_MAX};
 use holdfast_proto::gate::DEPENDENCIES_MAX;
@@ -24,7 +25,7 @@ use holdfast_proto::limits::{
 use holdfast_proto::link::{DEFAULT_IMAGES_MAX, PORTS_MAX};
 use holdfast_proto::node::NodeRole;
 use holdfast_proto::preemption::{RUN_MS_MAX, RUN_MS_MIN};
-use holdfast_proto::reservation::{WINDOW_MS_MAX, WINDOW_MS_MIN};
+use holdfast_proto::reservation::{AHEAD_MS_MAX, RESERVATIONS_MAX, WINDOW_MS_MAX, WINDOW_MS_MIN};
 use holdfast_proto::service::{CONCURRENCY_MAX, INSTANCES_MAX, ORIGINS_MAX, SCHEDULES_MAX, TIMEOUT_MAX};
 use holdfast_proto::setting::{SECRET_BYTES_MAX, SECRETS_MAX};
 use holdfast_proto::stall::TIMEOUTS;
@@ -163,6 +164,10 @@ fn pricing_rules() -> Vec<Rule> {
         ("SlaTier", "below_ppm", range(1, WHOLE_PPM)),
         ("SlaTier", "credit_ppm", range(0, WHOLE_PPM)),
         ("BillingPolicy", "keep_unpaid", range(KEEP_UNPAID.start().0, KEEP_UNPAID.end().0)),
+        ("BillingPolicy", "service_notice", range(0, SERVICE_NOTICE_MAX.0)),
+        ("ReservationTerms", "shortest", range(WINDOW_MS_MIN, WINDOW_MS_MAX)),
+        ("ReservationTerms", "ahead_max", range(0, AHEAD_MS_MAX)),
+        ("ReservationTerms", "per_tenant", json!({ "minimum": 0, "maximum": RESERVATIONS_MAX })),
         ("BillingPolicy", "lost_work_max", range(0, LOST_WORK_MAX.0)),
         ("BillingPolicy", "new_tenant_credit_limit_micros", range(0, CAP_MICROS_MAX)),
         ("BillingPolicy", "new_tenant_devices_max", range(0, u32::MAX)),

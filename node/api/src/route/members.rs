@@ -29,6 +29,7 @@ const OPEN: &[(&str, &str)] = &[
     ("get", "leases/{lease}/events leases/{lease}/logs leases/{lease}/bill leases/{lease}/preview leases/{lease}/series"),
     ("get", "leases/{lease}/connect leases/{lease}/files leases/{lease}/links leases/{lease}/checkpoints/archive"),
     ("post", "leases/{lease}/renew leases/{lease}/resize leases/{lease}/migrate leases/{lease}/links/{port}/ticket"),
+    ("post", "leases/{lease}/renew/quote"),
     ("delete", "leases/{lease}/storage"),
     ("get", "leases/{lease}/tasks"),
     ("get delete", "leases/{lease}/tasks/{index}"),

@@ -25,14 +25,14 @@ pub(super) async fn next(
     api: &Api,
     (caller, request): (&Caller, RequestId),
     name: &ServiceName,
-    ServiceUpdate { instance, health, .. }: ServiceUpdate,
+    (ServiceUpdate { instance, health, .. }, names_plan): (ServiceUpdate, bool),
     options: &ServiceRequestOptions,
 ) -> Result<Option<Box<InstanceTemplate>>, Failure> {
     let (forces_rollout, refresh) = (
         instance.is_some() || health.is_some(),
         options.refresh.as_deref().unwrap_or_default(),
     );
-    if !forces_rollout && refresh.is_empty() && options.own_network.is_none() {
+    if !forces_rollout && refresh.is_empty() && options.own_network.is_none() && options.use_commitments.is_none() {
         return Ok(None);
     }
     let state = fresh(api).await?.state;
@@ -42,7 +42,14 @@ pub(super) async fn next(
         .filter(|_| caller.sees_service(&state, name))
         .and_then(|service| service.current());
     let before = state.template_of(current.ok_or_else(|| unknown(name))?);
+    let declines = match (options.use_commitments, &instance) {
+        (Some(uses), _) => !uses,
+        (None, Some(order)) if !names_plan || order.plan != before.lease.terms.plan => names_plan,
+        // Clients send back the request that they read, and that always has a plan.
+        (None, _) => before.fields.on_demand == Some(true),
+    };
     let mut order = instance.unwrap_or_else(|| template::to_order(&before));
+    let on_demand = crate::order::plan::fields(&state, &order, declines).on_demand;
     order.kind = LeaseKind::Service;
     let service = Entity::Service(name.tenant.clone(), name.name.clone());
     let user = crate::secret::user_for(api, caller, Some(service));
@@ -66,7 +73,12 @@ pub(super) async fn next(
     }
     pin(api, (caller, request), &name.tenant, mounts).await?;
     let own_network = options.own_network.or(before.fields.own_network).filter(|own| *own);
-    if !forces_rollout && (&admitted.mounts, own_network) == (&before.fields.mounts, before.fields.own_network) {
+    let earlier = (
+        &before.fields.mounts,
+        before.fields.own_network,
+        before.fields.on_demand,
+    );
+    if !forces_rollout && (&admitted.mounts, own_network, on_demand) == earlier {
         return Ok(None);
     }
     if order
@@ -78,7 +90,7 @@ pub(super) async fn next(
     }
     let mut revised = template::of_order(name, order, health.unwrap_or(before.health))?;
     (revised.fields.cuda_min, revised.fields.mounts) = (admitted.cuda_min, admitted.mounts);
-    revised.fields.own_network = own_network;
+    (revised.fields.own_network, revised.fields.on_demand) = (own_network, on_demand);
     Ok(Some(revised))
 }
 

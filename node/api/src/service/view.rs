@@ -8,10 +8,12 @@ use holdfast_client::wire::service::{DecisionView, InstanceView, KeyView, Minute
 use holdfast_gateway::link::service_label;
 use holdfast_proto::fields::Entity;
 use holdfast_proto::id::NodeId;
+use holdfast_proto::lease::Plan;
 use holdfast_proto::node::NodeStatus;
 use holdfast_proto::service::{InstanceTemplate, Service, ServiceName, Traffic, latency_quantile};
 use holdfast_proto::setting::RETRYING;
 use holdfast_proto::time::Timestamp;
+use holdfast_proto::version::RELEASE_0_4;
 use holdfast_storage::machine::State;
 use holdfast_storage::machine::service::{InstanceRef, Phase};
 
@@ -84,6 +86,9 @@ pub(super) fn of(
         revisions: service.revisions.iter().map(|revision| revision.number).collect(),
         instance: to_order(&template),
         own_network: template.fields.own_network == Some(true),
+        uses_commitments: state.cluster.level >= RELEASE_0_4
+            && template.lease.terms.plan == Plan::OnDemand
+            && template.fields.on_demand != Some(true),
         snapshots: snapshots(&template),
         health: template.health,
         desired: service.desired,

@@ -90,6 +90,7 @@ impl Launch {
     ) -> Result<Self, Failure> {
         let requested = Defaults::of(find_for(state, caller, name)?.record).start.merged(start);
         let (has_duration, tenant) = (requested.0.contains_key("duration_ms"), name.tenant.clone());
+        let names_plan = requested.0.contains_key("plan");
         let LeaseRequest { mut order, options, .. } = parse(state, requested)?;
         order.label = Some(name.name.clone());
         if order.command.is_empty() && options.entrypoint.is_none() && options.image_args != Some(true) {
@@ -104,6 +105,7 @@ impl Launch {
         fields.merge(&order::fields(&order));
         fields.merge(&shares(&order, state.cluster.level));
         fields.merge(&options.fields());
+        fields.merge(&order::plan::fields(state, &order, names_plan));
         if state.cluster.level >= RESILIENCE && order.isolation != Isolation::Stop {
             let wait = if order.plan == Plan::Spot {
                 WAIT_DEFAULT
@@ -114,8 +116,8 @@ impl Launch {
         }
         let mut launch = Self { tenant, order, fields };
         // The planner takes only valid requests.
-        simulate(api, caller, state, launch.command()).map_err(|failure| launch.explain(state, failure))?;
-        if !has_duration {
+        let after = simulate(api, caller, state, launch.command()).map_err(|failure| launch.explain(state, failure))?;
+        if !has_duration && !after.state().is_guest(LeaseId::from_index(state.applied.index + 1)) {
             launch.order.duration_ms = launch.until_reservation(api, state).unwrap_or(launch.order.duration_ms);
         }
         Ok(launch)

@@ -309,6 +309,10 @@ fn warnings(state: &State, volume: VolumeRef<'_>, view: &VolumeView) -> Vec<Stri
         warnings.push("the tenant is over its storage quota; see `holdfast storage show`".to_owned());
     }
     let live = view.lease.clone().filter(|lease| lease.end_reason.is_none());
+    let idle = live
+        .as_ref()
+        .and_then(|live| state.idle_beside(state.leases.get(&live.id)?, Timestamp(view.as_of_ms)));
+    warnings.extend(idle.map(|id| format!("it pays for its GPUs although {id} has idle ones")));
     let notice = live.and_then(|lease| notice::attach(state, lease).notice);
     warnings.extend(notice.map(|notice| format!("its lease will be stopped at {}: {}", notice.stop, notice.cause)));
     warnings

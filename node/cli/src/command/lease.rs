@@ -1,5 +1,7 @@
 //! `holdfast lease create`: confirms the price, submits a lease and attaches to its workload.
 
+pub(super) mod plan;
+
 use std::collections::BTreeMap;
 
 use clap::builder::{NonEmptyStringValueParser, StringValueParser, TypedValueParser};
@@ -14,7 +16,9 @@ use holdfast_proto::id::{LeaseId, Name, ReservationId};
 use holdfast_proto::lease::{Isolation, LeaseKind, Plan};
 use holdfast_proto::setting::is_variable_name;
 use holdfast_proto::time::Span;
+use reqwest::Method;
 
+use self::plan::PlanChoice;
 use super::attach::{Options, attach_with};
 use super::error::{CliError, code};
 use super::exec;
@@ -61,7 +65,11 @@ pub struct LeaseArgs {
     /// Maximum cost of the GPU time, grace period included, in the cluster's currency.
     #[arg(long, value_name = "AMOUNT", allow_hyphen_values = true, value_parser = amount::money)]
     pub cap: Option<u64>,
-    /// Pricing plan.
+    /// Whether the plan was given.
+    // Before `plan`, because clap removes each value from the matches as it fills a field.
+    #[command(flatten)]
+    pub plan_choice: PlanChoice,
+    /// Pricing plan; if omitted, the lease uses a commitment that has room.
     #[arg(
         long,
         value_enum,
@@ -295,7 +303,7 @@ async fn create_and_attach(
     client: &Client,
     console: &mut Console<'_>,
 ) -> Result<(LeaseId, u8), CliError> {
-    let (yes, detach, source) = (args.yes, args.detach, args.resume_from.clone());
+    let (yes, detach, source, plan) = (args.yes, args.detach, args.resume_from.clone(), args.plan_choice);
     let is_session = matches!(args.kind, KindArg::Session);
     let (is_gated, tasks) = (args.job.is_gated(), args.job.sweep.spec()?.map(|spec| spec.count()));
     let (archive, quiet) = (args.job.archive(), run.as_ref().map_or(args.job.quiet, |run| run.quiet));
@@ -331,9 +339,9 @@ async fn create_and_attach(
         &LeaseOptions::default()
     };
     if !yes {
-        confirm(&mut request, quote_options, tasks, client, console).await?;
+        confirm(&mut request, (quote_options, plan), tasks, client, console).await?;
     } else if tasks.is_some() && !quiet {
-        print_quote(&request, quote_options, tasks, client, console).await?;
+        print_quote(&request, (quote_options, plan), tasks, client, console).await?;
     }
     if let Some(project) = project.filter(|project| !project.is_empty()) {
         request.job.upload = Some(project.send(request.tenant.as_ref(), quiet, client, console).await?);
@@ -341,9 +349,12 @@ async fn create_and_attach(
     if let Some((image, archive)) = request.job.image.as_mut().zip(archive) {
         image.archive = Some(archive.send(request.tenant.as_ref(), quiet, client, console).await?);
     }
-    let mut interrupts = Interrupts::listen();
+    let (mut interrupts, body) = (
+        Interrupts::listen(),
+        plan.body(&WithOptions::new(&request, &lease_options)),
+    );
     let accepted: LeaseAccepted = tokio::select! {
-        accepted = client.create_lease(&request, &lease_options) => accepted?.body,
+        accepted = client.command(Method::POST, "/v1/leases", &body) => accepted?.body,
         exit_code = interrupts.next() => return Err(interrupted(exit_code, MAY_EXIST)),
     };
     if !quiet {
@@ -399,13 +410,13 @@ pub(super) fn require_terminal(console: &Console<'_>) -> Result<(), CliError> {
 
 async fn print_quote(
     request: &LeaseOrder,
-    options: &LeaseOptions,
+    (options, plan): (&LeaseOptions, PlanChoice),
     tasks: Option<u32>,
     client: &Client,
     console: &mut Console<'_>,
 ) -> Result<Quote, CliError> {
     let quote: Quote = client
-        .query("/v1/quotes", &WithOptions::new(request, options))
+        .query("/v1/quotes", &plan.body(&WithOptions::new(request, options)))
         .await?
         .body;
     let lines = match tasks {
@@ -426,7 +437,7 @@ async fn print_quote(
 
 async fn confirm(
     request: &mut LeaseOrder,
-    options: &LeaseOptions,
+    options: (&LeaseOptions, PlanChoice),
     tasks: Option<u32>,
     client: &Client,
     console: &mut Console<'_>,
@@ -437,7 +448,7 @@ async fn confirm(
         return Err(CliError::Declined);
     }
     // Pin the quoted reservation. If it fills up meanwhile, the lease waits instead of paying an unquoted price.
-    request.reservation = request.reservation.or(quote.reservation);
+    request.reservation = request.reservation.or(quote.reservation.filter(|_| !quote.guest));
     Ok(())
 }
 
@@ -449,8 +460,8 @@ async fn report(
     client: &Client,
     console: &mut Console<'_>,
 ) {
-    if request.plan == Plan::Reserved && request.reservation.is_none() {
-        report_reservation(accepted, client, console).await;
+    if request.devices > 0 && request.reservation.is_none() {
+        report_reservation(accepted.lease, request.plan == Plan::Reserved, client, console).await;
     }
     if options.ports.is_some() || options.templates.is_some() {
         for (title, target) in link::lines(client, accepted.lease, &accepted.lease.to_string()).await {
@@ -459,17 +470,24 @@ async fn report(
     }
 }
 
-/// Says whether a `reserved` lease got a reservation. The lease exists, so a failure to read it does not fail the command.
-async fn report_reservation(accepted: &LeaseAccepted, client: &Client, console: &mut Console<'_>) {
-    match client.get::<LeaseView>(&format!("/v1/leases/{}", accepted.lease)).await {
-        Ok(shown) => match shown.body.reservation {
-            Some(reservation) => console.note(&quote::reservation_notice(reservation)),
-            None if shown.body.plan == Plan::OnDemand => console.note(quote::OVERAGE),
-            None => {}
+/// Says whether a reservation pays for a lease that named none. The lease exists, so a failure to read it does not fail
+/// the command.
+async fn report_reservation(lease: LeaseId, is_reserved: bool, client: &Client, console: &mut Console<'_>) {
+    match client
+        .get::<LeaseView>(&format!("/v1/leases/{lease}"))
+        .await
+        .map(|shown| shown.body)
+    {
+        Ok(shown) => match (shown.reservation, shown.idle_reservation) {
+            (Some(reservation), _) => console.note(&quote::reservation_notice(reservation, shown.guest)),
+            _ if is_reserved && shown.plan == Plan::OnDemand => console.note(quote::OVERAGE),
+            (None, Some(idle)) if shown.array.is_none() => console.note(&quote::idle_notice(idle)),
+            (None, _) => {}
         },
-        Err(error) => console.note(&format!(
+        Err(error) if is_reserved => console.note(&format!(
             "warning: cannot tell whether a reservation pays for the lease: {error}"
         )),
+        Err(_) => {}
     }
 }
 

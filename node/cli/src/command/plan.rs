@@ -8,6 +8,7 @@ use holdfast_proto::id::Name;
 use holdfast_proto::time::Span;
 
 use super::error::CliError;
+use super::lease::plan::PlanChoice;
 use super::lease::{PlanArg, spot};
 use super::render;
 use super::shape::ShapeArgs;
@@ -23,7 +24,11 @@ pub struct PlanArgs {
     /// Lease duration; a short lease may backfill ahead of a reservation or a waiting lease.
     #[arg(long = "for", value_name = "DURATION", value_parser = duration::parse, default_value = "1h")]
     pub length: Span,
-    /// Pricing plan.
+    /// Whether the plan was given.
+    // Before `plan`, because clap removes each value from the matches as it fills a field.
+    #[command(flatten)]
+    pub plan_choice: PlanChoice,
+    /// Pricing plan; if omitted, the lease uses a commitment that has room.
     #[arg(
         long,
         value_enum,
@@ -43,7 +48,10 @@ pub async fn plan(args: PlanArgs, client: &Client, console: &mut Console<'_>) ->
     let mut request = args.shape.order(args.length.0, vec!["true".to_owned()])?;
     super::resource::rank_by_fp64(&mut request, fp64, client).await?;
     request.plan = args.plan.into();
-    let preview: Preview = client.query("/v1/previews", &request).await?.body;
+    let preview: Preview = client
+        .query("/v1/previews", &args.plan_choice.body(&request))
+        .await?
+        .body;
     console.show(&preview, |console, preview| format_preview(console, preview))
 }
 

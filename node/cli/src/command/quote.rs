@@ -257,8 +257,17 @@ pub(super) const OVERAGE: &str =
     "No current reservation has room for this lease, so it is billed on demand as overage.";
 
 /// Returns the notice for a lease that runs on a reservation.
-pub(super) fn reservation_notice(reservation: ReservationId) -> String {
-    format!("This lease runs on {reservation}, which pays for its GPUs, and cannot outlast it.")
+pub(super) fn reservation_notice(reservation: ReservationId, is_guest: bool) -> String {
+    let end = match is_guest {
+        true => ". It continues on demand if the commitment ends, or if a lease that names it needs the GPUs.",
+        false => ", and cannot outlast it.",
+    };
+    format!("This lease runs on {reservation}, which pays for its GPUs{end}")
+}
+
+/// Returns the warning for a workload that pays beside an idle reservation.
+pub(super) fn idle_notice(reservation: ReservationId) -> String {
+    format!("warning: this is billed although {reservation} has idle GPUs; see `holdfast reservation list`")
 }
 
 /// Returns the lines that precede the confirmation of a lease.
@@ -274,6 +283,27 @@ pub(super) fn priced(quote: &Quote, request: &LeaseOrder) -> Vec<String> {
     let absent = requested.filter(|model| !offered.contains(model));
     lines.extend(absent.map(|model| format!("This cluster has no {model}.")));
     with_terms(quote, request.devices_max.unwrap_or(request.devices), lines)
+}
+
+/// Describes the price of the time that a renewal has added.
+pub(super) fn priced_renewal(quote: &Quote) -> Vec<String> {
+    if let Some(reservation) = quote.reservation {
+        return vec![reservation_notice(reservation, quote.guest)];
+    }
+    let (currency, rate) = (
+        &quote.currency,
+        quote.offers.iter().map(|offer| offer.micros_per_hour).max(),
+    );
+    let price = format!(
+        "The added time has today's price, {} per hour: at most {}{}.",
+        money(rate.unwrap_or(0), currency),
+        display::amount(quote.most_micros, currency),
+        plus_tax(quote.tax_micros, quote.fees.as_ref(), currency)
+    );
+    [price]
+        .into_iter()
+        .chain(quote.idle_reservation.map(idle_notice))
+        .collect()
 }
 
 /// As [`priced`], for the tasks of an array.
@@ -304,7 +334,12 @@ pub(super) fn priced_tasks(quote: &Quote, tasks: u32, devices: u32, length: Span
 fn with_terms(quote: &Quote, devices: u32, offers: Vec<String>) -> Vec<String> {
     let (currency, fees) = (&quote.currency, quote.fees.as_ref());
     let mut lines = Vec::from_iter(quote.overage.then(|| OVERAGE.to_owned()));
-    lines.extend(quote.reservation.map(reservation_notice));
+    lines.extend(
+        quote
+            .reservation
+            .map(|reservation| reservation_notice(reservation, quote.guest)),
+    );
+    lines.extend(quote.idle_reservation.map(idle_notice));
     lines.extend(offers);
     lines.extend(
         quote

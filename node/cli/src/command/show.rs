@@ -7,7 +7,7 @@ use holdfast_client::wire::account::LeaseWithNotice;
 use holdfast_client::wire::checkpoint::FailoverView;
 use holdfast_client::wire::cluster::Applied;
 use holdfast_client::wire::goodput::Goodput;
-use holdfast_client::wire::lease::{LeaseRenewal, LeaseSize, LeaseView, MemberView};
+use holdfast_client::wire::lease::{LeaseRenewal, LeaseSize, LeaseView, MemberView, Quote};
 use holdfast_proto::billing::display;
 use holdfast_proto::id::Name;
 use holdfast_proto::lease::Plan;
@@ -154,10 +154,15 @@ pub async fn release(args: ShowArgs, client: &Client, console: &mut Console<'_>)
 pub async fn renew(args: RenewArgs, client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {
     let lease = args.lease.find(client).await?;
     let request = LeaseRenewal { more_ms: args.more.0 };
-    let done: Applied = client
-        .command(Method::POST, &format!("/v1/leases/{lease}/renew"), &request)
-        .await?
-        .body;
+    let path = format!("/v1/leases/{lease}/renew");
+    // A node of an earlier release has no such quote, and the renewal itself reports any rejection.
+    let quote = client.query::<Quote>(&format!("{path}/quote"), &request).await;
+    let done: Applied = client.command(Method::POST, &path, &request).await?.body;
+    if let Ok(quote) = quote {
+        super::quote::priced_renewal(&quote.body)
+            .iter()
+            .for_each(|line| console.note(line));
+    }
     console.show(&done, |_, _| format!("{lease} extended by {}", args.more))
 }
 
@@ -327,7 +332,22 @@ pub(super) fn describe(console: &Console<'_>, shown: &LeaseWithNotice, task_rows
         ("devices", format_devices(lease)),
         (
             "reservation",
-            lease.reservation.map(|claimed| claimed.to_string()).unwrap_or_default(),
+            match (lease.reservation, lease.idle_reservation) {
+                (Some(claimed), _) if lease.guest => format!("{claimed}, by default"),
+                (Some(claimed), _) => claimed.to_string(),
+                (None, Some(idle)) => format!("none, although {idle} has idle GPUs"),
+                (None, None) => String::new(),
+            },
+        ),
+        (
+            "next rate",
+            lease.next_rate.map_or_else(String::new, |next| {
+                format!(
+                    "{} per hour from {}",
+                    money(next.micros_per_hour, &lease.currency),
+                    when(next.from_ms)
+                )
+            }),
         ),
         ("requested", when(lease.requested_ms)),
         ("duration", Span(lease.duration_ms).to_string()),

@@ -25,7 +25,7 @@ use super::terminal::Console;
 const APPLY_HELP: &str = "\
 Start from `holdfast tariff show > tariff.toml`. A key that the file omits keeps its value, and \"none\" removes a price,
 a commitment, an SLA tier, or a tenant's discount, tax rate or tax ID. Existing leases and reservations keep their
-prices and tax rate.
+prices and tax rate. Time that a renewal adds has the new ones, and so has a service after billing.service_notice.
 
 At most one tariff is scheduled: applying a change drops the one that was scheduled before.";
 

@@ -23,6 +23,7 @@ use serde_json::json;
 use self::flags::{ResettableOption, StartFlags};
 use super::error::{CliError, code};
 use super::interrupt::interrupted;
+use super::lease::plan::PlanChoice;
 use super::node_error::DaemonError;
 use super::terminal::Console;
 use super::upload::Upload;
@@ -292,13 +293,14 @@ async fn confirm(
             "cannot prompt for confirmation: pass --yes to accept the price".to_owned(),
         ));
     }
+    let plan = PlanChoice::new(start.0.contains_key("plan"));
     let request = serde_json::from_value::<LeaseRequest>(start.lease_request());
     // `order` is the lease request without its options.
     let mut order = request
         .map_err(|error| CliError::Usage(format!("cannot combine the options: {error}")))?
         .order;
     order.tenant.clone_from(&target.tenant);
-    let quote: Quote = client.query("/v1/quotes", &order).await?.body;
+    let quote: Quote = client.query("/v1/quotes", &plan.body(&order)).await?.body;
     quote::priced(&quote, &order).iter().for_each(|line| console.note(line));
     console
         .confirm(&format!("start {}?", target.name))?

@@ -31,7 +31,7 @@ pub(super) fn describe(event: &Event, currency: &str) -> Option<String> {
         ),
         Event::SpotPriceChanged(spot) => format!("spot {} now costs {} per hour", spot.model, price(spot.micros)),
         Event::LeaseRepriced { micros_per_hour, .. } => {
-            format!("the spot price changed; now {} per hour", price(*micros_per_hour))
+            format!("the price changed; now {} per hour", price(*micros_per_hour))
         }
         Event::TransferMetered { bytes, .. } => format!("{bytes} bytes of checkpoints copied to other zones"),
         Event::BillsImported(import) => format!("{} earlier billing records added to the ledger", import.records.len()),

@@ -1,6 +1,7 @@
 //! `fields-set` events as text.
 
 use holdfast_proto::billing::runtime::RankReport;
+use holdfast_proto::billing::terms::Repricing;
 use holdfast_proto::fields::{Entity, Fields, FieldsSet};
 use holdfast_proto::fleet::StepPhase;
 use holdfast_proto::gate::GateChange;
@@ -13,7 +14,7 @@ pub(super) fn describe(set: &FieldsSet, node: Option<String>) -> String {
         _ if let Some(text) = super::customer::describe(set) => text,
         _ if fields.standby.as_ref().is_some_and(Vec::is_empty) => "its standby nodes were released".to_owned(),
         _ if fields.standby.is_some() => "standby nodes are preparing for a failover".to_owned(),
-        _ if let Some(text) = describe_gate(fields) => text,
+        _ if let Some(text) = describe_gate(fields).or_else(|| describe_price(fields)) => text,
         _ if let Some(text) = describe_node_lease(fields, node.as_deref().unwrap_or_default()) => text,
         Entity::Tenant(tenant) if let Some(holds) = &fields.holds => match holds.first() {
             Some(cause) => format!("new leases of {tenant} are on hold: {cause}"),
@@ -45,6 +46,8 @@ pub(super) fn describe(set: &FieldsSet, node: Option<String>) -> String {
             format!("webhook {} also signs with {count} replaced secrets", key.subscription)
         }
         Entity::Reservation(id) if fields.waive_fee.is_some() => format!("the cancellation fee of {id} was waived"),
+        Entity::Reservation(id) if fields.suspended == Some(true) => format!("{id} is suspended for lack of funds"),
+        Entity::Reservation(id) if fields.suspended.is_some() => format!("{id} has resumed"),
         Entity::Reservation(id) => format!("{id} is a commitment for {} months", fields.months.unwrap_or(0)),
         Entity::Cluster if let Some(nodes) = fields.awaited_disks => {
             format!("leases wait for surviving disks; nodes yet to join: {nodes}")
@@ -61,6 +64,18 @@ pub(super) fn describe(set: &FieldsSet, node: Option<String>) -> String {
         _ if let Some(name) = &fields.snapshots_of => super::volume::describe(name, fields),
         _ => describe_node_or_lease(fields, node),
     }
+}
+
+fn describe_price(fields: &Fields) -> Option<String> {
+    Some(match (fields.guest, fields.tariff) {
+        (Some(true), _) => "a commitment pays for its GPUs".to_owned(),
+        (Some(false), _) => "it has left its commitment, and is billed on demand".to_owned(),
+        (None, Some(tariff)) => format!("it is billed under tariff {tariff}"),
+        (None, None) => match fields.repricings.as_ref()?.last()? {
+            Repricing::Notice { tariff, from } => format!("tariff {tariff} will apply from {from}"),
+            change => format!("the added time will be billed under tariff {}", change.tariff()),
+        },
+    })
 }
 
 fn describe_node_lease(fields: &Fields, node: &str) -> Option<String> {

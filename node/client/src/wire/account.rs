@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use holdfast_proto::billing::account::{Cause, Level, Status};
 use holdfast_proto::billing::month::Month;
-use holdfast_proto::id::{LeaseId, Name};
+use holdfast_proto::id::{LeaseId, Name, ReservationId};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
@@ -33,8 +33,20 @@ pub struct AccountView {
     /// The draft invoice's subtotal, which is without included tax too; absent without charges and below cluster version 19.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub billed_micros: Option<i64>,
-    /// The rate of its running leases and reservations, before tax.
+    /// The rate of its running leases, reservations and storage, before tax.
     pub micros_per_hour: u64,
+    /// The part of that rate that is for storage.
+    #[serde(default)]
+    pub storage_micros_per_hour: u64,
+    /// The part of the funds that is held for reservations, and for stopping the running leases; with tax.
+    #[serde(default)]
+    pub held_micros: u64,
+    /// Its reservations that have idle GPUs while a lease pays for the same model.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub idle_reservations: Vec<ReservationId>,
+    /// Its reservations that are suspended until its funds cover them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub suspended_reservations: Vec<ReservationId>,
     /// Time until its funds or its own budget stop its workloads at this rate; null if neither will.
     pub lasts_ms: Option<u64>,
     /// Its credit limit and budgets.

@@ -122,7 +122,8 @@ pub struct LeaseOrder {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub start_by_ms: Option<u64>,
     /// `on-demand`, `spot` or `reserved`. Without `reservation`, `reserved` claims one of the tenant's current reservations that
-    /// has room, and is otherwise billed on demand.
+    /// has room, and is otherwise billed on demand. A request without a plan uses a commitment that has room, and is
+    /// otherwise on demand.
     #[serde(default = "default_plan")]
     pub plan: Plan,
     /// The highest acceptable spot price per GPU-hour, before the tenant's discount.
@@ -356,6 +357,15 @@ pub struct LeaseView {
     pub models: Vec<Name>,
     /// Pricing plan.
     pub plan: Plan,
+    /// It uses its `reservation`, a commitment, by default.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub guest: bool,
+    /// A reservation of the tenant that has idle GPUs of the same model while this lease pays. Absent in lists.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub idle_reservation: Option<ReservationId>,
+    /// The next change of its rate, after a renewal or a service's notice of a new tariff.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub next_rate: Option<NextRate>,
     /// Policy for the workload while its node is partitioned.
     pub isolation: Isolation,
     /// Maximum total cost.
@@ -479,6 +489,27 @@ pub struct LeaseList {
     pub leases: Vec<LeaseView>,
 }
 
+/// A lease's rate under a later tariff.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct NextRate {
+    /// When it applies.
+    pub from_ms: u64,
+    /// The hourly rate.
+    pub micros_per_hour: u64,
+}
+
+impl NextRate {
+    #[doc(hidden)]
+    #[must_use]
+    pub fn new(from_ms: u64, micros_per_hour: u64) -> Self {
+        Self {
+            from_ms,
+            micros_per_hour,
+        }
+    }
+}
+
 /// The estimated cost of a lease request.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Quote {
@@ -503,6 +534,13 @@ pub struct Quote {
     /// The plan is `reserved`, but no current reservation has room, so it is billed on demand.
     #[serde(default, skip_serializing_if = "is_default")]
     pub overage: bool,
+    /// The request names no plan, and `reservation` is a commitment. The lease continues on demand if that ends, or if a
+    /// lease that names it needs the GPUs.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub guest: bool,
+    /// A reservation of the tenant that has idle GPUs of the same model, but does not pay for this lease.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub idle_reservation: Option<ReservationId>,
 }
 
 /// The price of one model.

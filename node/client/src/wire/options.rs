@@ -148,6 +148,9 @@ options! {
         access: holdfast_proto::service::Access;
         /// Gives each instance a network of its own, so that several on one node can listen on the same `PORT`.
         own_network: bool;
+        /// Whether on-demand instances use a commitment of the tenant that has room. By default they do, unless the
+        /// instance's `plan` is given; an update that repeats the plan changes nothing.
+        use_commitments: bool;
         /// In an update, the mount paths whose volumes move to their newest snapshot; other mounts keep their pinned
         /// snapshot. `/` selects the saved image that is the root filesystem.
         refresh: Vec<String>;

@@ -232,6 +232,9 @@ pub struct ReservationView {
     /// The length of a commitment.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub months: Option<u32>,
+    /// Its tenant's funds do not cover it, or it still waits for GPUs since they do. It holds none, and is not billed.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub suspended: bool,
 }
 
 /// A list of reservations.

@@ -139,6 +139,9 @@ pub struct ServiceView {
     /// Whether `instance` requests its own network.
     #[serde(default)]
     pub own_network: bool,
+    /// Whether its instances use a commitment of the tenant that has room.
+    #[serde(default)]
+    pub uses_commitments: bool,
     /// The snapshot that `instance` reads at each path; `/` stands for a saved image.
     #[serde(default)]
     pub snapshots: BTreeMap<String, u64>,

@@ -172,6 +172,23 @@ impl Coverage {
         }
     }
 
+    /// Ends the measurement at `at`, because the reservation is suspended.
+    pub(in crate::machine) fn suspend(&mut self, at: Timestamp) {
+        *self = self.advanced(at);
+        self.window.until = self.window.until.min(at.max(self.window.from));
+    }
+
+    /// Continues a suspended measurement from `at` up to `until`. The suspension is neither served nor downtime.
+    pub(in crate::machine) fn resume(&mut self, until: Timestamp, at: Timestamp) {
+        if self.window.until < until {
+            *self = self.advanced(at);
+            let suspended = std::mem::replace(&mut self.window.until, until);
+            let [early, late] = self.by_month(self.gpus.into(), suspended.max(self.months[0].from), at);
+            self.months[0].excused += early;
+            self.months[1].excused += late;
+        }
+    }
+
     /// Makes downtime that starts at `at` a part of the latest outage, so that one report can settle both.
     pub(in crate::machine) fn continue_outage(&mut self, at: Timestamp) {
         *self = self.advanced(at);

@@ -5,11 +5,13 @@
 use std::collections::BTreeMap;
 
 use holdfast_proto::billing::account::{Level, Scope};
-use holdfast_proto::billing::ledger::Entry;
-use holdfast_proto::billing::money::signed;
+use holdfast_proto::billing::ledger::{Entry, Item};
+use holdfast_proto::billing::money::{GB, scale, signed};
+use holdfast_proto::billing::month::STANDARD_MONTH;
 use holdfast_proto::id::{ProjectId, TenantId};
 use holdfast_proto::tariff::affordable;
 use holdfast_proto::time::{Span, Timestamp};
+use holdfast_proto::version::RELEASE_0_4;
 
 use super::tally::Tally;
 use crate::machine::state::{Lease, State};
@@ -78,7 +80,7 @@ pub struct Funds {
     pub balance_micros: i64,
     /// This month's charges so far, before tax.
     pub spent_micros: i64,
-    /// The rate of its running leases and reservations, before tax.
+    /// The rate of its running leases, reservations and storage, before tax.
     pub micros_per_hour: u64,
     /// Its limits.
     pub gauges: Vec<Gauge>,
@@ -188,7 +190,7 @@ impl State {
                     .as_ref()
                     .map_or(0, |placement| placement.micros_per_hour);
                 let holdback_micros = self.holdback(lease, at);
-                let tax = self.books.tax_at(&requested.tenant, lease.id().index);
+                let tax = self.books.lease_tax(&requested.tenant, lease.id());
                 let rate = if lease.meter.runs() { i128::from(rate) } else { 0 };
                 add(&requested.tenant, &requested.project, Some(lease.id().index), &|flow| {
                     flow.reserved += i128::from(holdback_micros);
@@ -208,7 +210,30 @@ impl State {
                 });
             }
         }
+        for (item, rate) in self.storage_rates(includes_tenant) {
+            let tax = match item.lease().filter(|_| item.volume().is_none()) {
+                Some(lease) => self.books.lease_tax(&item.tenant, lease),
+                None => self.current_policy().tax_rate(&item.tenant),
+            };
+            add(&item.tenant, &item.project, item.subject.index(), &|flow| {
+                flow.rate += i128::from(rate);
+                flow.gross_rate += tax.gross(rate.into());
+            });
+        }
         flows
+    }
+
+    /// Returns what each stored volume, and each lease's stored files, cost an hour in the current currency.
+    #[doc(hidden)]
+    pub fn storage_rates(&self, includes_tenant: &dyn Fn(&TenantId) -> bool) -> impl Iterator<Item = (&Item, u64)> {
+        let currency = self.currency(self.cluster.tariff);
+        let stores = self.books.stores.values().filter(move |store| {
+            self.cluster.level >= RELEASE_0_4 && includes_tenant(&store.item.tenant) && store.item.currency == currency
+        });
+        stores.map(|store| {
+            let monthly = scale(store.bytes, self.policy(store.tariff).storage_micros_per_gb_month, GB);
+            (&store.item, scale(monthly, 3_600_000, STANDARD_MONTH.0))
+        })
     }
 
     /// Adds a tenant's current tax to an amount, without rounding to cents.

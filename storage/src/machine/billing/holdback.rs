@@ -158,7 +158,7 @@ impl State {
         leases
             .map(|lease| {
                 self.books
-                    .tax_at(tenant, lease.id().index)
+                    .lease_tax(tenant, lease.id())
                     .gross(self.holdback(lease, at).into())
             })
             .sum()
@@ -185,7 +185,7 @@ impl State {
     /// own holdback, counts as available.
     pub(in crate::machine) fn headroom(&self, lease: &Lease, funds: &Funds, own_micros: u64) -> Option<(u64, Cause)> {
         let tenant = &lease.requested.tenant;
-        let tax = self.books.tax_at(tenant, lease.id().index);
+        let tax = self.books.lease_tax(tenant, lease.id());
         let left = |gauge: &Gauge| {
             let (left, whole) = (i128::from(gauge.left_micros), i128::from(WHOLE_PPM));
             let (left, cause) = match gauge.scope {
@@ -351,5 +351,17 @@ impl State {
         let is_capped_below = Self::cap_left(lease, at).is_some_and(|cap| cap < left);
         // Leave one micro-unit unspent, or the next account review would stop the tenant's other leases.
         (!is_capped_below).then(|| (scale(left.saturating_sub(1), 3_600_000, span.0), cause))
+    }
+
+    /// Returns the account's limit that would not cover a running lease's holdback at a new rate.
+    pub(in crate::machine) fn limit_below(&self, lease: &Lease, rate: u64, at: Timestamp) -> Option<Cause> {
+        let (most, cause) = self.affordable_rate(lease, || self.funds_of(&lease.requested.tenant, at))?;
+        (rate > most).then_some(cause)
+    }
+
+    /// Whether a running lease's cost cap would cover its grace period at a new rate.
+    pub(in crate::machine) fn cap_covers(&self, lease: &Lease, rate: u64, at: Timestamp) -> bool {
+        let grace = amount_micros(self.billed_grace(lease), rate).unwrap_or(u64::MAX);
+        Self::cap_left(lease, at).is_none_or(|left| grace <= left)
     }
 }

@@ -213,7 +213,12 @@ impl State {
     /// Returns why the tenant's account keeps a lease from being placed.
     #[must_use]
     pub fn account_hold(&self, lease: &Lease) -> Option<Cause> {
-        let (requested, is_free) = (&lease.requested, self.is_uncharged(lease));
+        self.hold_on(lease, self.is_uncharged(lease))
+    }
+
+    /// Like [`Self::account_hold`], for a lease whose GPU time is or will be free.
+    pub(in crate::machine) fn hold_on(&self, lease: &Lease, is_free: bool) -> Option<Cause> {
+        let requested = &lease.requested;
         let blocked = self.blocked(&requested.tenant, self.spender(lease), is_free);
         blocked.or_else(|| {
             // Holds apply only before a lease's first start. Service instances are also exempt from storage holds.

@@ -4,7 +4,7 @@
 
 use holdfast_proto::billing::account::{Alert, Cause, Level, Notice, Scope, Status};
 use holdfast_proto::billing::money::scale;
-use holdfast_proto::id::{LeaseId, TenantId};
+use holdfast_proto::id::{LeaseId, ReservationId, TenantId};
 use holdfast_proto::lease::Plan;
 use holdfast_proto::silence::SILENCE_MS_MIN;
 use holdfast_proto::time::{Span, Timestamp};
@@ -27,6 +27,8 @@ pub(in crate::machine) enum Step {
     /// Stops a lease and bills it up to the given time.
     Stop(LeaseId, Cause, Timestamp),
     Unpaid(UnpaidNotice),
+    /// Suspends the reservation of a tenant in debt.
+    Suspend(ReservationId),
 }
 
 /// Returns the time at which to read the meters for an action that was due at `due`.
@@ -54,7 +56,10 @@ impl State {
     /// Whether a tick at `now` would do anything.
     #[must_use]
     pub fn is_tick_due(&self, now: Timestamp) -> bool {
-        self.is_date_due(now) || self.finished_stores().next().is_some() || !self.review(now, None).is_empty()
+        self.is_date_due(now)
+            || self.finished_stores().next().is_some()
+            || self.leases_to_reprice(now).next().is_some()
+            || !self.review(now, None).is_empty()
     }
 
     /// Whether a month has ended, or a new tariff or spot price applies. Cheap.
@@ -105,6 +110,13 @@ impl State {
                     currency: self.currency(self.cluster.tariff).to_owned(),
                 }));
             }
+        }
+        for made in self.reservations.values().map(|reserved| &reserved.made) {
+            let cover = funds
+                .get(&made.tenant)
+                .and_then(|funds| self.cover(&made.tenant, funds));
+            let is_due = cover.is_some_and(|cover| cover < 0) && now < made.window.until;
+            steps.extend((is_due && !self.is_suspended(made.reservation)).then_some(Step::Suspend(made.reservation)));
         }
         if books.accounts.is_empty() && books.policies.is_empty() {
             return steps;

@@ -1,7 +1,7 @@
 //! Computes invoice totals, for the balance, the draft invoice and the month's close.
 //!
-//! From cluster version 19, a charge is taxed at the rate in force when its lease or reservation was requested, and a
-//! refund at the rate of the refunded charge. An invoice's subtotals (its tally) therefore have one band per tax rate.
+//! From cluster version 19, a charge is taxed at the rate in force when its lease or reservation was requested or
+//! repriced, and a refund at the rate of the refunded charge. An invoice's subtotals (its tally) therefore have one band per tax rate.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +10,7 @@ use holdfast_proto::billing::money::minor_unit;
 use holdfast_proto::billing::month::Month;
 use holdfast_proto::billing::policy::Policy;
 use holdfast_proto::billing::tax::{TaxRate, billed};
-use holdfast_proto::id::TenantId;
+use holdfast_proto::id::{LeaseId, TenantId};
 use holdfast_proto::time::Timestamp;
 
 use super::{Books, RefundTarget, Statement};
@@ -174,6 +174,30 @@ impl Books {
             .unwrap_or_default()
     }
 
+    /// Returns each tax rate that a lease has had, after the log index from which it applies.
+    pub(in crate::machine) fn lease_taxes(
+        &self,
+        tenant: &TenantId,
+        lease: LeaseId,
+    ) -> impl Iterator<Item = (u64, TaxRate)> {
+        let changes = self.tax_changes.iter_from(&(lease.index, 0));
+        let own = changes.map_while(move |((of, from), rate)| (*of == lease.index).then_some((*from, *rate)));
+        [(0, self.tax_at(tenant, lease.index))].into_iter().chain(own)
+    }
+
+    /// Returns a lease's tax rate before a log index. The entry that changes the rate posts the time at the old one.
+    fn lease_tax_before(&self, tenant: &TenantId, lease: LeaseId, index: u64) -> TaxRate {
+        let earlier = self
+            .lease_taxes(tenant, lease)
+            .take_while(|(from, _)| *from < index.max(1));
+        earlier.last().map(|(_, rate)| rate).unwrap_or_default()
+    }
+
+    /// Returns a lease's current tax rate.
+    pub(in crate::machine) fn lease_tax(&self, tenant: &TenantId, lease: LeaseId) -> TaxRate {
+        self.lease_tax_before(tenant, lease, u64::MAX)
+    }
+
     /// Returns the tax on an entry of a month that [is tallied](Self::is_tallied).
     #[must_use]
     pub fn tax_on(&self, entry: &Entry) -> TaxRate {
@@ -187,7 +211,7 @@ impl Books {
             // Volumes follow the current tariff. The log entry that changes the rate also posts the storage accrued at
             // the old rate, so use the preceding index.
             _ if entry.item.volume().is_some() => self.tax_at(tenant, posted.saturating_sub(1)),
-            Subject::Lease(lease) => self.tax_at(tenant, lease.index),
+            Subject::Lease(lease) => self.lease_tax_before(tenant, lease, posted),
             Subject::Reservation(reservation) => self.tax_at(tenant, reservation.0),
             Subject::Account => self.tax_at(tenant, posted),
         }

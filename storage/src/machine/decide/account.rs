@@ -8,6 +8,7 @@ use holdfast_proto::billing::account::{
 use holdfast_proto::billing::ledger::{Entry, Item, Kind, Subject};
 use holdfast_proto::billing::money::{minor_unit, signed};
 use holdfast_proto::billing::month::Month;
+use holdfast_proto::customer::mail::MailTopic;
 use holdfast_proto::event::Event;
 use holdfast_proto::id::{LeaseId, TenantId};
 use holdfast_proto::lease::EndReason;
@@ -15,11 +16,12 @@ use holdfast_proto::limits::{CAP_MICROS_MAX, TEXT_BYTES_MAX};
 use holdfast_proto::rejection::Rejection;
 use holdfast_proto::tenant::Role;
 use holdfast_proto::time::{Span, Timestamp};
-use holdfast_proto::version::{ACCOUNTING, RESILIENCE};
+use holdfast_proto::version::{ACCOUNTING, RELEASE_0_4, RESILIENCE};
 
 use super::super::billing::RefundTarget;
 use super::super::billing::review::Step;
 use super::super::draft::Draft;
+use super::super::meter;
 use super::admission::booked;
 use super::{checkpoint, fees, refund, settle, validate};
 
@@ -198,6 +200,14 @@ pub(super) fn transact(draft: &mut Draft, transaction: &Transaction, tax_ppm: Op
         true => fees::post(draft, refund::split(draft, transaction, tax_ppm, &entry)),
         false => fees::post(draft, [entry]),
     }
+    if kind == Kind::Payment {
+        let receipt = MailTopic::Receipt {
+            micros: transaction.micros,
+            currency: currency.clone(),
+            reference: transaction.reference.trim().to_owned(),
+        };
+        super::mail::to_administrators(draft, tenant, &receipt);
+    }
     review(draft, Some(tenant));
     Ok(())
 }
@@ -269,6 +279,7 @@ pub(super) fn review(draft: &mut Draft, changed: Option<&TenantId>) {
         match step {
             Step::Alert(alert) => draft.emit(Event::SpendAlerted(Box::new(alert))),
             Step::Warn(lease, notice) => fees::notify(draft, lease, notice),
+            Step::Suspend(reservation) => super::suspension::suspend(draft, reservation),
             Step::Stop(lease, cause, at) => stop(draft, lease, cause, at),
             Step::Unpaid(notice) => super::volume::unpaid::advance(draft, notice),
         }
@@ -290,9 +301,19 @@ pub(super) fn stop_unfunded(draft: &mut Draft, end: Timestamp) {
     }
 }
 
+/// Whether this log entry has taken a payment back, which a tenant can do at will.
+fn has_paid_out(draft: &Draft) -> bool {
+    let is_payout = |event: &Event| matches!(event, Event::LedgerPosted(entry) if entry.kind == Kind::Payout);
+    draft.level() >= RELEASE_0_4 && draft.events().any(is_payout)
+}
+
 /// Stops a workload gracefully, so that it can write a last checkpoint. Time after `at` is not billed.
 fn stop(draft: &mut Draft, id: LeaseId, cause: Cause, at: Timestamp) {
     let Ok(lease) = draft.lease(id) else { return };
+    // An earlier step of the same review may have ended it.
+    if lease.end_reason().is_some() && draft.level() >= RELEASE_0_4 {
+        return;
+    }
     fees::warn(draft, &lease, cause, draft.at());
     if cause == Cause::PriceCeiling {
         let (epoch, avoid) = (lease.epoch, Vec::new());
@@ -302,6 +323,13 @@ fn stop(draft: &mut Draft, id: LeaseId, cause: Cause, at: Timestamp) {
             avoid,
         });
         return settle::preempt(draft, id, "the spot price is above its ceiling");
+    }
+    if cause == Cause::Funds && has_paid_out(draft) {
+        // The time so far was funded when it ran, so none of it is forgiven as the delay of this stop.
+        if let Some(line) = meter::line(&lease, draft.at()) {
+            draft.emit(Event::LeaseCharged(line));
+        }
+        return settle::end(draft, id, EndReason::Capped);
     }
     // Close the billing interval at `at`. If a metering pause prevents that, emit no line here: ending the lease
     // deducts the overdraft from its last line.

@@ -27,11 +27,11 @@ pub(super) fn admit_lease(
     project: Option<&ProjectId>,
     create: &CreateLease,
     conditions: &[Condition],
-    unbilled: bool,
+    is_free: bool,
 ) -> Result<(), Rejection> {
     let (state, terms, tariff) = (draft.state(), &create.terms, draft.state().cluster.tariff);
     validate::within("grace", terms.grace, Span(0)..=state.current_policy().grace_max)?;
-    if unbilled || condition::claimed(conditions).is_some() {
+    if is_free || condition::claimed(conditions).is_some() {
         return admit(draft, &create.tenant, project, None);
     }
     let minimum = if draft.level() >= ACCOUNTING && state.books.account(&create.tenant).is_limited() {

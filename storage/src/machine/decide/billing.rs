@@ -13,8 +13,9 @@ use holdfast_proto::version::{BILLING, RESILIENCE};
 
 use super::super::billing::review::metered_at;
 use super::super::draft::Draft;
+use super::super::state::State;
 use super::fees::post;
-use super::{account, payment, tariff, validate};
+use super::{account, commitment, payment, reprice, tariff, validate};
 
 /// Maximum months that one tick closes individually. Bounds the cost of a large forward clock jump.
 const MONTHS_MAX: u32 = 120;
@@ -29,6 +30,11 @@ pub(super) fn decide(draft: &mut Draft, action: &Action, tax_ppm: Option<u32>) -
         Action::Post(transaction) => payment::post(draft, transaction, tax_ppm),
         Action::Import(batch) => import(draft, batch),
         Action::Rewind { to, overbilled } => super::rewind::decide(draft, *to, overbilled),
+        Action::Assign { lease, reservation } => commitment::assign(draft, *lease, *reservation),
+        Action::Exchange {
+            reservation,
+            allocations,
+        } => commitment::exchange(draft, *reservation, allocations),
         Action::Tick => {
             tick(draft);
             Ok(())
@@ -36,10 +42,23 @@ pub(super) fn decide(draft: &mut Draft, action: &Action, tax_ppm: Option<u32>) -
     }
 }
 
+impl State {
+    /// Returns the state that an action of the leader would lead to; `None` if it would be rejected.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn after(&self, action: &Action, now: Timestamp) -> Option<Self> {
+        let mut state = self.clone();
+        let mut draft = Draft::new(&mut state, self.applied.index + 1, now, None, Vec::new());
+        decide(&mut draft, action, None).ok()?;
+        Some(state)
+    }
+}
+
 fn tick(draft: &mut Draft) {
     // Close months first, so that a tariff effective at the start of a month does not change the previous invoices.
     close_months(draft);
     tariff::apply_due(draft);
+    reprice::apply_due(draft);
     // `books` is the billing state, including the ledger.
     let (state, month) = (draft.state(), draft.state().books.month().unwrap_or_default());
     let finished = state

@@ -7,13 +7,15 @@ use holdfast_proto::billing::ledger::{DEVICE_TIME, Entry, GRACE_TIME, Kind, MINI
 use holdfast_proto::billing::money::signed;
 use holdfast_proto::billing::policy::{FIRST_HOUR, FREE_GRACE};
 use holdfast_proto::checkpoint::Shard;
+use holdfast_proto::displacement;
 use holdfast_proto::event::Event;
 use holdfast_proto::fields::{Entity, Fields, FieldsSet};
-use holdfast_proto::id::{Epoch, LeaseId};
+use holdfast_proto::id::{Epoch, LeaseId, TenantId};
 use holdfast_proto::lease::Plan;
 use holdfast_proto::node::NodeStatus;
 use holdfast_proto::placement::Exit;
 use holdfast_proto::time::{Span, Timestamp};
+use holdfast_proto::version::RELEASE_0_4;
 
 use super::super::draft::Draft;
 use super::super::meter;
@@ -88,13 +90,29 @@ pub(super) fn notify(draft: &mut Draft, lease: LeaseId, notice: Notice) {
     draft.emit(Event::FieldsSet(Box::new(FieldsSet { entity, fields })));
 }
 
-/// Credits the placement of a spot lease that has just been reclaimed, if that was in its first hour.
+/// Returns the tenant for whom this log entry has reclaimed a lease's GPUs.
+fn reclaimed_for<'a>(draft: &'a Draft, id: LeaseId) -> Option<&'a TenantId> {
+    let state = draft.state();
+    let tenant_of = |lease: LeaseId| Some(&state.leases.get(&lease)?.requested.tenant);
+    draft.events().find_map(|event| match event {
+        Event::LeasePreempted { lease, by, .. } if *lease == id => tenant_of(*by),
+        Event::LeaseDisplaced { lease, cause, .. } if *lease == id => match cause {
+            // The record's `made` is the reservation itself.
+            displacement::Cause::Reserved(cause) => Some(&state.reservations.get(&cause.reservation)?.made.tenant),
+            _ => tenant_of(cause.by()?),
+        },
+        _ => None,
+    })
+}
+
+/// Credits the placement of a spot lease that has just been reclaimed for another tenant, if that was in its first hour.
 pub(super) fn first_hour(draft: &mut Draft, id: LeaseId) {
     let state = draft.state();
     let (Some(lease), Some(month)) = (state.leases.get(&id), state.books.month()) else {
         return;
     };
-    if lease.requested.terms.plan != Plan::Spot || !state.policy(lease.requested.tariff).free_first_hour {
+    let is_own = reclaimed_for(draft, id) == Some(&lease.requested.tenant) && draft.level() >= RELEASE_0_4;
+    if is_own || lease.requested.terms.plan != Plan::Spot || !state.policy(lease.requested.tariff).free_first_hour {
         return;
     }
     // Epochs restart after a restore, so only the trailing lines with this epoch count.

@@ -167,8 +167,12 @@ fn advance(draft: &mut Draft, lease: &Lease) {
     }
     match step {
         None | Some(Step::Wait(_)) => {}
-        Some(Step::Spawn(cap_micros)) => array::spawn(draft, lease, cap_micros),
+        Some(Step::Spawn(cap_micros)) => {
+            array::spawn(draft, lease, cap_micros);
+            super::commitment::join(draft, LeaseId::from_index(draft.index()));
+        }
         Some(Step::Admit) => {
+            super::commitment::join(draft, id);
             announce(draft, id, GateChange::Admitted);
             mount::requested(draft, id);
         }

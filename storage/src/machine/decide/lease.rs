@@ -4,6 +4,7 @@
 
 use std::sync::Arc;
 
+use holdfast_proto::billing::account::Cause;
 use holdfast_proto::command::{Command, CreateLease, CreateLeaseWith};
 use holdfast_proto::condition::{self, Claim, Condition};
 use holdfast_proto::device::ModelName;
@@ -28,7 +29,7 @@ use super::super::state::{Lease, State};
 use super::attempt::wrong_state;
 use super::fields::set;
 use super::settle::end;
-use super::{account, admission, mail, owner, validate};
+use super::{account, admission, mail, owner, reprice, validate};
 
 /// Maximum number of nodes that a checkpoint may list as holders.
 const HOLDERS_MAX: usize = 64;
@@ -93,8 +94,8 @@ pub(super) fn create(
     request_with_conditions(draft, project, create, Vec::new(), fields)
 }
 
-/// Decides a request and records its conditions. For the reserved plan, the reservation is chosen here, so that the
-/// choice cannot race with another request.
+/// Decides a request and records its conditions. The reservation of a lease that names none is chosen here, so
+/// that the choice cannot race with another request.
 fn request_with_conditions(
     draft: &mut Draft,
     project: Option<&ProjectId>,
@@ -118,20 +119,36 @@ fn request_with_conditions(
             choose(draft.state()).or_else(|| choose(&fields.is_gated().then(|| draft.state().without_claims())?));
         conditions.extend(found.map(|reservation| Condition::Claim(Box::new(Claim { reservation }))));
     }
-    request(draft, project, create, &conditions, fields)?;
+    // A gated lease looks for a commitment when its gate opens.
+    let host = validate::request(draft.level(), &create.request).ok().and_then(|()| {
+        let choose = |state: &State| {
+            state.commitment_for(
+                &create.tenant,
+                (&create.request, terms, &conditions, fields),
+                draft.at(),
+            )
+        };
+        choose(draft.state()).or_else(|| choose(&fields.is_gated().then(|| draft.state().without_claims())?))
+    });
+    let guest_of = host.filter(|_| !fields.is_gated());
+    conditions.extend(guest_of.map(|reservation| Condition::Claim(Box::new(Claim { reservation }))));
+    request(draft, project, create, (&conditions, host.is_some()), fields)?;
+    let lease = LeaseId::from_index(draft.index());
     if !conditions.is_empty() {
-        let lease = LeaseId::from_index(draft.index());
         draft.emit(Event::LeaseConditioned { lease, conditions });
     }
+    super::fields::change(draft, Entity::Lease(lease), |fields| {
+        fields.guest = guest_of.map(|_| true)
+    });
     Ok(())
 }
 
-/// Admits a lease request. The caller has validated `conditions`.
+/// Admits a lease request. The caller has validated `conditions`. `is_guest` means that a commitment pays by default.
 fn request(
     draft: &mut Draft,
     project: Option<&ProjectId>,
     create: &CreateLease,
-    conditions: &[Condition],
+    (conditions, is_guest): (&[Condition], bool),
     fields: &Fields,
 ) -> Result<(), Rejection> {
     let billed = draft.level() >= version::BILLING;
@@ -139,7 +156,7 @@ fn request(
         // The discount belongs to reservations, which pay for the leases inside them.
         let mut on_demand = create.clone();
         on_demand.terms.plan = Plan::OnDemand;
-        return request(draft, project, &on_demand, conditions, fields);
+        return request(draft, project, &on_demand, (conditions, is_guest), fields);
     }
     draft.tenant(&create.tenant)?;
     validate::request(draft.level(), &create.request)?;
@@ -157,7 +174,7 @@ fn request(
     if fields.notify == Some(true) {
         mail::check_reachable(draft, &create.tenant)?;
     }
-    check_quota(draft, create, conditions, fields)?;
+    check_quota(draft, create, (conditions, is_guest), fields)?;
     if !create.request.is_cpu_only() {
         check_models(draft, create)?;
         check_capacity(draft, create, conditions)?;
@@ -168,14 +185,27 @@ fn request(
         .check_tenancy(&create.tenant, &create.request, conditions, fields)?;
     let is_sandboxed_rdma = draft.state().is_sandboxed_rdma(&create.tenant, fields);
     derived.whole_nodes = is_sandboxed_rdma.then_some(derived.nodes.is_some());
-    let billed_milli = *draft.state().billed_range(&create.request, conditions, None).end();
+    // A guest may come to be billed on demand.
+    let priced = Vec::from_iter(
+        conditions
+            .iter()
+            .filter(|one| !(is_guest && matches!(one, Condition::Claim(_))))
+            .cloned(),
+    );
+    let billed_milli = *draft.state().billed_range(&create.request, &priced, None).end();
     derived.billed_milli_max = Some(billed_milli).filter(|billed| *billed > condition::milli(conditions).into());
     match condition::claimed(conditions) {
         Some(reservation) => check_claim(draft, create, reservation)?,
         None => check_limits(draft, create, billed_milli, fields.is_gated())?,
     }
     if billed {
-        admission::admit_lease(draft, project, create, conditions, fields.unbilled == Some(true))?;
+        admission::admit_lease(
+            draft,
+            project,
+            create,
+            conditions,
+            is_guest || fields.unbilled == Some(true),
+        )?;
     }
     draft.emit(Event::LeaseRequested(Box::new(LeaseRequested {
         // The ID is the log index, so all replicas assign the same one.
@@ -227,6 +257,10 @@ fn check_claim(draft: &Draft, create: &CreateLease, reservation: ReservationId) 
     if create.terms.plan == Plan::Spot {
         let allowed = "on-demand: nobody else can have the devices of a reservation";
         return Err(validate::out_of_range("plan", "spot", allowed));
+    }
+    if draft.state().is_suspended(reservation) {
+        let (tenant, cause) = (create.tenant.clone(), Cause::Funds);
+        return Err(Rejection::AccountBlocked { tenant, cause });
     }
     let (asked, most) = (create.request.devices_min, reserved.made.request.devices_min);
     if asked > most {
@@ -291,7 +325,7 @@ fn check_priority(draft: &Draft, create: &CreateLease) -> Result<(), Rejection> 
 fn check_quota(
     draft: &Draft,
     create: &CreateLease,
-    conditions: &[Condition],
+    (conditions, is_guest): (&[Condition], bool),
     fields: &Fields,
 ) -> Result<(), Rejection> {
     let Some(tenant) = draft.state().tenants.get(&create.tenant) else {
@@ -299,7 +333,8 @@ fn check_quota(
     };
     let claimed = condition::claimed(conditions);
     let reserved = draft.state().unclaimed(&create.tenant, claimed, draft.at());
-    let held = match tenant.held.saturating_add(reserved) {
+    let yielding = draft.state().guest_devices(claimed.filter(|_| !is_guest));
+    let held = match tenant.held.saturating_sub(yielding).saturating_add(reserved) {
         _ if fields.is_gated() => 0,
         held if precedes_tasks(create.kind, fields) => held.saturating_sub(draft.state().task_devices(&create.tenant)),
         held => held,
@@ -430,6 +465,7 @@ pub(super) fn extend(draft: &mut Draft, id: LeaseId, more: Span) -> Result<(), R
             return Err(Rejection::DevicesReserved { lease: id, until });
         }
     }
+    reprice::renew(draft, &lease)?;
     draft.emit(Event::LeaseRenewed {
         lease: id,
         duration,

@@ -55,9 +55,37 @@ pub(super) fn check_reachable(draft: &Draft, tenant: &TenantId) -> Result<(), Re
 }
 
 pub(super) fn to_administrators(draft: &mut Draft, tenant: &TenantId, topic: &MailTopic) {
-    if is_email_enabled(draft.state()) {
+    let administrators = draft.state().administrators_of(tenant);
+    to_contacts(
+        draft,
+        tenant,
+        &Vec::from_iter(administrators.into_iter().cloned()),
+        topic,
+    );
+}
+
+/// Queues a message about a tenant for the storefront's support address.
+pub(super) fn to_operator(draft: &mut Draft, tenant: &TenantId, topic: &MailTopic) {
+    let support = draft.state().storefront().and_then(|settings| settings.support.clone());
+    to_address(draft, tenant, support, topic);
+}
+
+/// Queues the invitation of a user whose name is an address, if they can sign in to accept it.
+pub(super) fn invite(draft: &mut Draft, tenant: &TenantId, user: &str) {
+    let can_accept = user.contains('@') && draft.state().may_invite(tenant);
+    to_address(draft, tenant, can_accept.then(|| user.to_owned()), &MailTopic::Invited);
+}
+
+/// Uses the tariff's language, because the recipient has chosen none.
+fn to_address(draft: &mut Draft, tenant: &TenantId, email: Option<String>, topic: &MailTopic) {
+    let language = draft.state().current_policy().language.unwrap_or_default();
+    to_contacts(draft, tenant, &[Contact { email, language }], topic);
+}
+
+fn to_contacts(draft: &mut Draft, tenant: &TenantId, contacts: &[Contact], topic: &MailTopic) {
+    if is_email_enabled(draft.state()) && draft.level() >= topic.version() {
         let mut batch = Batch::default();
-        batch.add(tenant, draft.state().administrators_of(tenant), topic);
+        batch.add(tenant, contacts, topic);
         batch.emit(draft);
     }
 }

@@ -129,7 +129,9 @@ pub(super) fn set(draft: &mut Draft, tenant: &TenantId, user: &str, change: &Mem
         true => ("number of members before the first payment", TRIAL_MEMBERS_MAX),
         false => ("number of members", MEMBERS_MAX),
     };
-    if existing.is_none() {
+    // Only the first invitation is sent, so that the limit on members also bounds the email that a tenant can cause.
+    let is_new = existing.is_none();
+    if is_new {
         validate::within(field_name, state.members_of(tenant).count() + 1, 1..=members_max)?;
     }
     let (mut member, mut account) = (
@@ -178,6 +180,9 @@ pub(super) fn set(draft: &mut Draft, tenant: &TenantId, user: &str, change: &Mem
     }
     revoke_other_role(draft, tenant, user, member.is_admin);
     store(draft, tenant, user, member);
+    if is_new {
+        mail::invite(draft, tenant, user);
+    }
     Ok(())
 }
 

@@ -5,6 +5,7 @@
 use holdfast_proto::billing::account::{Movement, REFERENCE_BYTES_MAX, Transaction};
 use holdfast_proto::billing::ledger::{Entry, Item, Kind};
 use holdfast_proto::billing::money::{minor_unit, scale, signed};
+use holdfast_proto::customer::mail::MailTopic;
 use holdfast_proto::customer::payment::{OnlinePayment, REVERSALS_MAX, Receipt, Reversal, UNCREDITED};
 use holdfast_proto::fields::Entity;
 use holdfast_proto::limits::CAP_MICROS_MAX;
@@ -12,7 +13,7 @@ use holdfast_proto::rejection::Rejection;
 use holdfast_proto::version::SELF_SERVICE;
 
 use super::super::draft::Draft;
-use super::{account, fees, fields, validate};
+use super::{account, fees, fields, mail, suspension, validate};
 
 fn load(draft: &Draft, reference: &str) -> Result<OnlinePayment, Rejection> {
     check_reference(reference)?;
@@ -163,7 +164,24 @@ fn settle(draft: &mut Draft, payment_reference: &str, payment: OnlinePayment) {
                 );
             }
         }
+        let is_new = |reference: &String| entries.iter().any(|entry| entry.reference == *reference);
+        let taken = payment
+            .reversals
+            .iter()
+            .filter(|(reference, reversal)| is_new(reference) && !reversal.is_returned);
+        let taken = Vec::from_iter(taken.map(|(_, reversal)| reversal));
         fees::post(draft, entries);
+        for dispute in taken.iter().filter(|reversal| reversal.is_dispute) {
+            let topic = MailTopic::Disputed {
+                micros: dispute.micros,
+                currency: dispute.currency.clone(),
+                reference: payment_reference.to_owned(),
+            };
+            mail::to_operator(draft, &receipt.tenant, &topic);
+        }
+        if !taken.is_empty() {
+            suspension::suspend_uncovered(draft, &receipt.tenant);
+        }
         account::review(draft, Some(&receipt.tenant));
     }
     fields::change(draft, Entity::Payment(payment_reference.to_owned()), |fields| {

@@ -12,9 +12,9 @@ use super::super::draft::Draft;
 /// Returns the charges that a transaction can refund, oldest first.
 pub(super) fn sources(books: &Books, refund: &Transaction, tax_ppm: Option<u32>) -> Vec<(Month, TaxRate, u64)> {
     let (tenant, currency) = (&refund.tenant, refund.currency.as_str());
-    let (months, lease_tax_rate) = match refund.movement {
+    let (months, lease) = match refund.movement {
         Movement::RefundMonth(month) => (month..=month, None),
-        Movement::RefundLease { lease, months, .. } => (months.0..=months.1, Some(books.tax_at(tenant, lease.index))),
+        Movement::RefundLease { lease, months, .. } => (months.0..=months.1, Some(lease)),
         _ => return Vec::new(),
     };
     let billed = books
@@ -27,7 +27,8 @@ pub(super) fn sources(books: &Books, refund: &Transaction, tax_ppm: Option<u32>)
     bands
         .filter(|(_, rate, _)| tax_ppm.is_none_or(|ppm| ppm == rate.ppm))
         .filter(|(month, rate, _)| {
-            !books.is_tallied(*month) || lease_tax_rate.is_none_or(|lease_rate| lease_rate == *rate)
+            !books.is_tallied(*month)
+                || lease.is_none_or(|lease| books.lease_taxes(tenant, lease).any(|(_, own)| own == *rate))
         })
         .collect()
 }

@@ -28,9 +28,9 @@ use holdfast_proto::version::ACCOUNTING;
 
 use super::super::calendar::{ReservationRecord, peak};
 use super::super::draft::{Draft, owns};
-use super::super::state::Slot;
+use super::super::state::{Lease, Node, Slot};
 use super::gang::GangValidator;
-use super::{account, admission, fields, settle, validate};
+use super::{account, admission, commitment, fields, settle, validate};
 
 pub(super) fn decide(
     draft: &mut Draft,
@@ -51,11 +51,11 @@ pub(super) fn decide(
     }
 }
 
-fn conflict(problem: String) -> Rejection {
+pub(super) fn conflict(problem: String) -> Rejection {
     Rejection::ReservationConflict { problem }
 }
 
-fn find(draft: &Draft, reservation: ReservationId) -> Result<Arc<ReservationRecord>, Rejection> {
+pub(super) fn find(draft: &Draft, reservation: ReservationId) -> Result<Arc<ReservationRecord>, Rejection> {
     let known = draft.state().reservations.get(&reservation).cloned();
     known.ok_or(Rejection::ReservationUnknown { reservation })
 }
@@ -112,8 +112,11 @@ fn reserve(
         let problem = format!("tenant {tenant} has {RESERVATIONS_MAX} reservations, and no more are kept; cancel one");
         return Err(conflict(problem));
     }
-    let slots = check_devices(draft, (request, conditions), &args.allocations, window)?;
+    let slots = check_devices(draft, (request, conditions), &args.allocations, window, &[])?;
     let micros_per_hour = draft.state().reservation_rate(tenant, &args.allocations, months)?;
+    draft
+        .state()
+        .check_reservation_terms(tenant, window, micros_per_hour, draft.at())?;
     check_limits(draft, args, window, &existing, &slots, micros_per_hour)?;
     admission::admit_reservation(draft, tenant, project, window, micros_per_hour)?;
     draft.emit(Event::ReservationMade(Box::new(Reservation {
@@ -149,26 +152,49 @@ fn window(draft: &Draft, args: &ReserveDevices, months: Option<u32>) -> Result<W
     })
 }
 
-/// Checks that the devices are available for the whole window, and returns them.
-fn check_devices(
+/// Checks that the devices are available for the whole window, and returns them. The leases `inside` will run on the
+/// reservation, so what they hold counts as free.
+pub(super) fn check_devices(
     draft: &Draft,
     (request, conditions): (&ResourceRequest, &[Condition]),
     allocations: &[Allocation],
     window: Window,
+    inside: &[Arc<Lease>],
 ) -> Result<Vec<Arc<Slot>>, Rejection> {
     let (state, now) = (draft.state(), draft.at());
+    let used_on = |node| {
+        let used = inside.iter().map(|lease| lease.resources_on(node));
+        used.fold((0_u32, 0_u32), |sum, used| {
+            (sum.0.saturating_add(used.0), sum.1.saturating_add(used.1))
+        })
+    };
+    let available = |node: &Node| {
+        let (mut left, (cpu_milli, memory_mib)) = (state.left_within(node, None, window, now), used_on(node.spec.node));
+        left.cpu_milli = left.cpu_milli.saturating_add(cpu_milli);
+        left.memory_mib = left.memory_mib.saturating_add(memory_mib);
+        left
+    };
+    for part in allocations {
+        let (cpu_milli, memory_mib) = used_on(part.node);
+        if cpu_milli > part.cpu_milli || memory_mib > part.memory_mib {
+            return Err(conflict(format!(
+                "its leases use more CPU or memory than it has on {}",
+                part.node
+            )));
+        }
+    }
     let gang = GangValidator {
         draft,
         request,
         conditions,
-        free: &|slot| check_free(draft, slot, window),
-        available: &|node| state.left_within(node, None, window, now),
+        free: &|slot| check_free(draft, slot, window, inside),
+        available: &available,
         reject: &|problem| conflict(format!("it cannot be reserved: {problem}")),
     };
     gang.check(allocations)
 }
 
-fn check_free(draft: &Draft, slot: &Slot, window: Window) -> Result<(), String> {
+fn check_free(draft: &Draft, slot: &Slot, window: Window, inside: &[Arc<Lease>]) -> Result<(), String> {
     let (state, device) = (draft.state(), slot.device.id);
     let mut reserved = state.reserved_on(slot.node, window);
     if let Some(other) = reserved.find(|one| one.has_any(slot.node, &[device])) {
@@ -176,7 +202,10 @@ fn check_free(draft: &Draft, slot: &Slot, window: Window) -> Result<(), String> 
         return Err(format!("device {device} is reserved from {from} until {until}"));
     }
     let holders = state.holders(device);
-    let leases = holders.iter().filter_map(|holder| state.leases.get(&holder.lease));
+    let others = holders
+        .iter()
+        .filter(|holder| inside.iter().all(|lease| lease.id() != holder.lease));
+    let leases = others.filter_map(|holder| state.leases.get(&holder.lease));
     let last = leases.map(|lease| lease.lasts_until(draft.at())).max();
     match last.filter(|last| *last > window.from) {
         Some(last) => Err(format!("device {device} is in use until {last}")),
@@ -247,13 +276,17 @@ fn check_limits(
     Ok(())
 }
 
-/// Cancels a reservation. Leases that claim it must be released first, or they would be left without devices.
+/// Cancels a reservation. Leases that name it must be released first, or they would be left without devices.
 fn cancel(draft: &mut Draft, principal: &Principal, id: ReservationId, fields: &Fields) -> Result<(), Rejection> {
     let reserved = find(draft, id)?;
     if !owns(principal, &reserved.made.tenant) {
         return Err(Rejection::ReservationUnknown { reservation: id });
     }
-    let claimant = draft.state().claimants(id).next().map(|lease| lease.id());
+    let claimant = draft
+        .state()
+        .claimants(id)
+        .map(|lease| lease.id())
+        .find(|lease| !draft.state().is_guest(*lease));
     if let Some(lease) = claimant {
         return Err(conflict(format!("{lease} claims {id}; release it first")));
     }
@@ -272,6 +305,7 @@ fn cancel(draft: &mut Draft, principal: &Principal, id: ReservationId, fields: &
         check_fee_covered(draft, &reserved, minimum_micros)?;
     }
     fields::set(draft, Entity::Reservation(id), fields.clone());
+    commitment::release_all(draft, &reserved);
     close(draft, &reserved, Some(minimum_micros));
     if draft.level() >= ACCOUNTING {
         account::review(draft, Some(&reserved.made.tenant));
@@ -318,12 +352,10 @@ fn relocate(draft: &mut Draft, args: &MoveReservation) -> Result<(), Rejection> 
     if window.from >= window.until {
         return Err(conflict(format!("{id} is over")));
     }
-    let moved = |allocations: &[Allocation]| Event::ReservationMoved {
-        reservation: id,
-        tenant: reserved.made.tenant.clone(),
-        allocations: allocations.to_vec(),
-        reason: args.reason.clone(),
-    };
+    if !draft.state().may_hold_gpus(&reserved.made, draft.at()) {
+        return Err(conflict(format!("{id} is suspended")));
+    }
+    let moved = |allocations: &[Allocation]| moved(&reserved.made, allocations, &args.reason);
     if reserved.made.allocations == args.allocations {
         return Ok(());
     }
@@ -333,13 +365,25 @@ fn relocate(draft: &mut Draft, args: &MoveReservation) -> Result<(), Rejection> 
     }
     if !args.allocations.is_empty() {
         let requirements = (&reserved.made.request, draft.state().reserved_with(id));
-        check_devices(draft, requirements, &args.allocations, window)?;
+        check_devices(draft, requirements, &args.allocations, window, &[])?;
         draft.emit(moved(&args.allocations));
+        if draft.state().is_suspended(id) {
+            fields::change(draft, Entity::Reservation(id), |fields| fields.suspended = Some(false));
+        }
     }
     if draft.level() >= ACCOUNTING {
         abandon_placements(draft, id);
     }
     Ok(())
+}
+
+pub(super) fn moved(made: &Reservation, allocations: &[Allocation], reason: &str) -> Event {
+    Event::ReservationMoved {
+        reservation: made.reservation,
+        tenant: made.tenant.clone(),
+        allocations: allocations.to_vec(),
+        reason: reason.to_owned(),
+    }
 }
 
 /// Keeps a moved reservation's leases from resuming on a lost node, whose GPUs nobody pays for any more.
@@ -362,6 +406,7 @@ fn end(draft: &mut Draft, id: ReservationId) -> Result<(), Rejection> {
     if draft.at() < until {
         return Err(conflict(format!("{id} lasts until {until}")));
     }
+    commitment::release_all(draft, &reserved);
     let is_live = |lease: &LeaseStatus| !matches!(lease, LeaseStatus::Ending(_));
     let claimants = draft.state().claimants(id).filter(|lease| is_live(&lease.status));
     let claimants: Vec<LeaseId> = claimants.map(|lease| lease.id()).collect();

@@ -3,6 +3,7 @@
 //! This is level-triggered. It runs after the caller has emitted its events and reads only the resulting state, so the
 //! order of the changes does not matter.
 
+use holdfast_proto::billing::account::Cause;
 use holdfast_proto::event::Event;
 use holdfast_proto::fields::{Entity, Fields};
 use holdfast_proto::id::{Fence, LeaseId};
@@ -144,6 +145,14 @@ pub(super) fn end(draft: &mut Draft, id: LeaseId, reason: EndReason) {
         end(draft, task, EndReason::Released);
     }
     settle(draft, id);
+}
+
+/// Ends a lease that its tenant cannot pay for, unless it is ending already.
+pub(super) fn end_unpaid(draft: &mut Draft, id: LeaseId, cause: Cause) {
+    if let Some(lease) = draft.lease(id).ok().filter(|lease| lease.end_reason().is_none()) {
+        fees::warn(draft, &lease, cause, draft.at());
+        end(draft, id, EndReason::Capped);
+    }
 }
 
 /// Ends the current attempt on all ranks. Returns false if no attempts are left, which fails the lease.

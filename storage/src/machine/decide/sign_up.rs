@@ -90,6 +90,10 @@ pub(super) fn apply(
     if is_open {
         // Trial credit requires a verified email address, because unverified accounts are free to recreate.
         approve(draft, person, &mut application, contact.email.is_some());
+        mail::to_administrators(draft, &application.tenant, &MailTopic::Welcome);
+    } else {
+        let person = person.to_owned();
+        mail::to_operator(draft, &application.tenant, &MailTopic::Applied { person });
     }
     store(draft, person, application);
     Ok(())

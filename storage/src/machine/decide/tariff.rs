@@ -7,12 +7,14 @@ use holdfast_proto::billing::policy::{
     COMMITMENT_DISCOUNT_PPM, COMMITMENT_MONTHS_MAX, DUE_DAYS_MAX, FREE_GRACE, LOST_WORK_MAX, Policy, SLA_TIERS_MAX,
     SPOT_FLOOR_PPM, SpotPrice, TariffChange, split_invoice_number,
 };
+use holdfast_proto::billing::terms::SERVICE_NOTICE_MAX;
 use holdfast_proto::billing::zone::{OFFSET_SECONDS_MAX, OFFSETS_MAX};
 use holdfast_proto::device::ModelName;
 use holdfast_proto::event::Event;
 use holdfast_proto::lease::Plan;
 use holdfast_proto::limits::CAP_MICROS_MAX;
 use holdfast_proto::rejection::Rejection;
+use holdfast_proto::reservation::{AHEAD_MS_MAX, RESERVATIONS_MAX, WINDOW_MS_MAX, WINDOW_MS_MIN};
 use holdfast_proto::tariff::Tariff;
 use holdfast_proto::time::{Span, Timestamp};
 use holdfast_proto::version::ACCOUNTING;
@@ -22,7 +24,7 @@ use super::super::billing::review::metered_at;
 use super::super::draft::Draft;
 use super::super::state::Lease;
 use super::tenant::{PRICE_MICROS_MAX, check_tariff};
-use super::{account, fees, validate};
+use super::{account, fees, reprice, validate};
 
 const HOUR: Span = Span::seconds(3_600);
 const DAY: Span = Span::seconds(86_400);
@@ -130,9 +132,23 @@ fn check_policy(draft: &Draft, policy: &Policy) -> Result<(), Rejection> {
     if let Some(keep) = policy.keep_unpaid {
         validate::within("retention of unpaid volumes", keep, KEEP_UNPAID)?;
     }
+    check_terms(policy)?;
     check_credits(policy)?;
     check_zone(policy)?;
     check_invoicing(draft, policy)
+}
+
+fn check_terms(policy: &Policy) -> Result<(), Rejection> {
+    let (shortest, ahead_max, per_tenant) = policy.reservations.limits(false);
+    validate::within(
+        "shortest reservation",
+        shortest,
+        Span(WINDOW_MS_MIN)..=Span(WINDOW_MS_MAX),
+    )?;
+    validate::within("lead time of a reservation", ahead_max, Span(0)..=Span(AHEAD_MS_MAX))?;
+    validate::within("reservations per tenant", per_tenant, 0..=RESERVATIONS_MAX)?;
+    let notice = policy.service_notice.unwrap_or_default();
+    validate::within("notice for services", notice, Span(0)..=SERVICE_NOTICE_MAX)
 }
 
 fn check_credits(policy: &Policy) -> Result<(), Rejection> {
@@ -272,41 +288,6 @@ pub(super) fn apply_due(draft: &mut Draft) {
             .filter(|lease| floats(lease))
             .cloned()
             .collect();
-        leases.iter().for_each(|lease| reprice(draft, lease, from));
+        leases.iter().for_each(|lease| reprice::follow_spot(draft, lease, from));
     }
-}
-
-/// Moves a lease to the current spot price. If the price exceeds its ceiling, the lease keeps its rate until the
-/// account review stops it.
-fn reprice(draft: &mut Draft, lease: &Lease, from: Timestamp) {
-    let state = draft.state();
-    // Skip a lease that is ending or whose placement was abandoned (`given_up`).
-    let Some(placement) = lease
-        .placement
-        .as_ref()
-        .filter(|placement| !placement.given_up && lease.end_reason().is_none())
-    else {
-        return;
-    };
-    let allocations: Vec<_> = placement
-        .members
-        .iter()
-        .map(|member| member.allocation.clone())
-        .collect();
-    let used = state.used_with(lease, &allocations);
-    if used.micros_per_hour == placement.micros_per_hour
-        || used.models.keys().any(|model| state.exceeds_ceiling(lease, model))
-    {
-        return;
-    }
-    // Close the billing interval at the old rate.
-    let (from, line) = state.cut(lease, from);
-    if let Some(line) = line {
-        draft.emit(Event::LeaseCharged(line));
-    }
-    draft.emit(Event::LeaseRepriced {
-        lease: lease.id(),
-        micros_per_hour: used.micros_per_hour,
-        from,
-    });
 }

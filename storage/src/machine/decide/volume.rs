@@ -290,8 +290,18 @@ fn check_growth(state: &State, name: &VolumeName, spender: Spender<'_>, bytes: u
             cause,
         })
     };
+    // Money that is held for a reservation pays for the files of its workspaces too.
+    let is_held = |cause: &Cause| {
+        let (tenant, now) = (&name.tenant, state.applied.stamp);
+        *cause == Cause::Funds
+            && state.standing_reservations(tenant).next().is_some()
+            && state
+                .cover(tenant, &state.funds_of(tenant, now))
+                .is_some_and(|cover| cover > state.rounding_allowance(tenant))
+    };
     state
         .blocked(&name.tenant, spender, is_free)
+        .filter(|cause| !is_held(cause))
         .map_or_else(|| check_quota(state, name, bytes), blocked)
 }
 

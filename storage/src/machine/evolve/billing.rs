@@ -53,6 +53,9 @@ pub(super) fn fold(state: &mut State, record: &EventRecord) {
             state.books.bookings.insert(reservation.reservation, Arc::new(booking));
         }
         Event::ReservationCharged(charge) => reservation_charged(state, charge, month, record),
+        Event::FieldsSet(set) if let Some((lease, tariff)) = set.lease().zip(set.fields.tariff) => {
+            tariff_changed(state, lease, tariff, record.cursor.index)
+        }
         Event::FieldsSet(set) if set.fields.snapshots_of.is_none() => meter_stored_files(state, set, at),
         Event::TransferMetered { lease, bytes } => {
             change_store(state, state.metered_as(*lease), at, |store| {
@@ -221,6 +224,15 @@ fn repriced(state: &mut State, id: LeaseId, micros_per_hour: u64, from: Timestam
             opened_at,
         });
     });
+}
+
+fn tariff_changed(state: &mut State, id: LeaseId, tariff: u32, index: u64) {
+    let Some(lease) = state.leases.get(&id) else { return };
+    let rate = state.policy(tariff).tax_rate(&lease.requested.tenant);
+    if rate != state.books.lease_tax(&lease.requested.tenant, id) {
+        state.books.tax_changes.insert((id.index, index), rate);
+    }
+    state.change_lease(id, |lease| Arc::make_mut(&mut lease.requested).tariff = tariff);
 }
 
 fn reservation_charged(state: &mut State, charge: &ReservationCharge, month: Month, record: &EventRecord) {

@@ -122,6 +122,8 @@ fn tariff_set(state: &mut State, tariff: &Tariff) {
     state.cluster.tariff = tariff.version;
     state.tariffs.insert(tariff.version, Arc::new(tariff.clone()));
     let mut used: BTreeSet<u32> = state.leases.values().map(|lease| lease.requested.tariff).collect();
+    let repricings = state.live_leases().flat_map(|lease| state.repricings(lease));
+    used.extend(repricings.map(|change| change.tariff()));
     used.insert(tariff.version);
     let unused: Vec<u32> = state
         .tariffs

@@ -11,7 +11,7 @@ use holdfast_proto::node::NodeStatus;
 use holdfast_proto::silence::SILENCE_MS_MIN;
 use holdfast_proto::tariff::ChargeLine;
 use holdfast_proto::time::{Span, Timestamp};
-use holdfast_proto::version::{ACCOUNTING, RESILIENCE};
+use holdfast_proto::version::{ACCOUNTING, RELEASE_0_4, RESILIENCE};
 
 use super::super::billing::coverage::{Coverage, Gap};
 use super::super::billing::review::metered_at;
@@ -197,6 +197,9 @@ pub(super) fn fold(state: &mut State, record: &EventRecord) {
         Event::FieldsSet(set) if set.fields.host.is_some() || set.fields.reconnected.is_some() => {
             state.count_reserved(at)
         }
+        Event::FieldsSet(set) if set.fields.guest.is_some() || set.fields.suspended.is_some() => {
+            state.count_reserved(at)
+        }
         Event::MachineLevelRaised { .. }
         | Event::NodeRegistered { .. }
         | Event::NodeUnreachable { .. }
@@ -274,6 +277,13 @@ fn count(state: &mut State, id: ReservationId, at: Timestamp) {
         let known = state.books.coverage.get(&id).copied();
         let mut coverage = known.unwrap_or_else(|| Coverage::new(reserved, at));
         let available = state.available_to(reserved);
+        if state.cluster.level >= RELEASE_0_4 {
+            // The leases of a suspended reservation are billed to it until they have stopped.
+            match state.is_suspended(id) && available.is_empty() {
+                true => coverage.suspend(at),
+                false => coverage.resume(reserved.made.window.until, at),
+            }
+        }
         coverage.set(u32::try_from(available.len()).unwrap_or(u32::MAX), at);
         state.books.coverage.insert(id, coverage);
         // After a move, a lease may still hold GPUs on the old node. They count only in place of missing reserved ones.

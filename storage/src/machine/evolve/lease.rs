@@ -20,6 +20,8 @@ pub(super) fn fold(state: &mut State, record: &EventRecord) {
     let at = record.at;
     match &record.event {
         Event::LeaseRequested(requested) => lease_requested(state, requested, record),
+        // A guest whose only condition was its claim has left its commitment.
+        Event::LeaseConditioned { lease, conditions } if conditions.is_empty() => drop(state.conditions.remove(lease)),
         Event::LeaseConditioned { lease, conditions } if state.leases.contains_key(lease) => {
             state.conditions.insert(*lease, Arc::new(conditions.clone()));
         }

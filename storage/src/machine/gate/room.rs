@@ -22,6 +22,8 @@ pub struct Room<'a> {
     used: LimitUsage,
     /// Reserved GPUs that no lease claims: all of them, and those outside each reservation.
     unclaimed: BTreeMap<Option<ReservationId>, u32>,
+    /// The GPUs of each commitment's guests, which yield to a lease that names it.
+    guests: BTreeMap<ReservationId, u32>,
 }
 
 impl<'a> Room<'a> {
@@ -51,6 +53,7 @@ impl<'a> Room<'a> {
             devices: 0,
             by_owner: BTreeMap::new(),
             cpu_only: 0,
+            guests: BTreeMap::new(),
             used: state.reserved_by(tenant),
             unclaimed: claims
                 .map(|claim| (claim, state.unclaimed(tenant, claim, state.applied.stamp)))
@@ -68,6 +71,9 @@ impl<'a> Room<'a> {
         let (state, request) = (self.state, &lease.requested.request);
         let devices = lease.devices.max(request.devices_min);
         self.devices = self.devices.saturating_add(devices);
+        if let Some(claimed) = state.claim_of(lease.id()).filter(|_| state.is_guest(lease.id())) {
+            *self.guests.entry(claimed).or_default() += devices;
+        }
         self.cpu_only += u32::from(request.is_cpu_only());
         if let Some(owner) = state.owner_of(lease.id().index) {
             let held = self.by_owner.entry(owner).or_default();
@@ -78,18 +84,26 @@ impl<'a> Room<'a> {
         }
     }
 
-    fn fits_quota(&self, lease: &Lease) -> bool {
+    /// Returns the reservation that a lease names, or else the commitment that it would use now.
+    pub(in crate::machine) fn claim(&self, lease: &Lease) -> Option<ReservationId> {
+        let has_idle = self.unclaimed.get(&None).is_some_and(|idle| *idle > 0);
+        let by_default = || self.state.commitment_of(lease, self.state.applied.stamp);
+        self.state.claim_of(lease.id()).or_else(|| has_idle.then(by_default)?)
+    }
+
+    fn fits_quota(&self, lease: &Lease, claim: Option<ReservationId>) -> bool {
         let quota = self
             .state
             .tenants
             .get(self.tenant)
             .map_or(0, |tenant| tenant.quota.devices_max);
-        let reserved = self
-            .unclaimed
-            .get(&self.state.claim_of(lease.id()))
-            .copied()
-            .unwrap_or(0);
-        quota > 0 && lease.requested.request.devices_min <= quota.saturating_sub(self.devices).saturating_sub(reserved)
+        let reserved = self.unclaimed.get(&claim).copied().unwrap_or(0);
+        let guests = self
+            .state
+            .claim_of(lease.id())
+            .and_then(|named| self.guests.get(&named));
+        let held = self.devices.saturating_sub(guests.copied().unwrap_or(0));
+        quota > 0 && lease.requested.request.devices_min <= quota.saturating_sub(held).saturating_sub(reserved)
     }
 
     /// Returns the limit that admitting a lease would exceed.
@@ -103,19 +117,20 @@ impl<'a> Room<'a> {
         if owner_left.is_some_and(|left| left < request.devices_min) {
             return Some(Wait::Owner);
         }
+        let claim = self.claim(lease);
         let cpu_max = state.current_policy().cpu.leases_max.unwrap_or(LEASES_DEFAULT);
         if (request.is_cpu_only() && self.cpu_only >= cpu_max)
             || state.check_fraction(self.tenant, state.milli_of(lease.id())).is_err()
-            || !self.is_within_limits(lease)
+            || (claim.is_none() && !self.is_within_limits(lease))
         {
             return Some(Wait::Limit);
         }
-        (!self.fits_quota(lease)).then_some(Wait::Quota)
+        (!self.fits_quota(lease, claim)).then_some(Wait::Quota)
     }
 
     fn is_within_limits(&self, lease: &Lease) -> bool {
         let (state, requested) = (self.state, &lease.requested);
-        if state.limits_of(self.tenant).is_empty() || state.claim_of(lease.id()).is_some() {
+        if state.limits_of(self.tenant).is_empty() {
             return true;
         }
         let (left, request) = (state.left(self.tenant, &self.used, None), &requested.request);

@@ -8,7 +8,7 @@
 //! - `boot lease=L1 on=n1:0`: place and run a lease without output.
 //! - `twin key=value`: repeat the last rejected command with one value changed; it must be accepted.
 //! - `again`: apply the last envelope again.
-//! - `free`, `show lease=L1`, `funds tenant=blue`, `outages`, `uptime`, `grace`: print query results.
+//! - `free`, `show lease=L1`, `funds tenant=blue`, `rate`, `outages`, `uptime`, `grace`: print query results.
 //! - `subscribe-many tenant=blue until=N`: create subscriptions until the tenant has N.
 //! - `wait until=SECONDS`: advance the clock and tick as a leader would.
 //! - `reconcile`, `advance lease=L1`: take every due step of a service or a gated lease.
@@ -100,6 +100,7 @@ impl Runner<'_> {
             }
             "boot" => return self.boot(&words),
             "funds" => return self.funds(&words),
+            "rate" => return self.rate(),
             "outages" => return self.outages(&words),
             "uptime" => return self.uptime(&words),
             "grace" => return self.grace(&words),
@@ -312,6 +313,18 @@ impl Runner<'_> {
             "balance={} spent={}",
             funds.balance_micros, funds.spent_micros
         ));
+        Ok(())
+    }
+
+    /// Prints what tenant blue spends an hour, and how much of its funds is held.
+    fn rate(&mut self) -> Result<(), String> {
+        let (state, now, tenant) = (
+            self.world.machine.state(),
+            Timestamp(self.world.now_ms),
+            super::world::name("blue")?,
+        );
+        let rate = state.funds_of(&tenant, now).micros_per_hour;
+        self.print(&format!("rate={rate} held={}", state.held_micros(&tenant, now)));
         Ok(())
     }
 

@@ -63,7 +63,8 @@ fn digest(number: u64) -> Digest {
 
 /// Derives a tenant's token id from its name.
 pub fn tenant_token(tenant: &str) -> TokenId {
-    TokenId(tenant.bytes().fold(0x7e_0000, |sum, byte| sum * 31 + u64::from(byte)) & 0xff_ffff)
+    let add = |sum: u64, byte: u8| (sum * 31 + u64::from(byte)) & 0xff_ffff;
+    TokenId(tenant.bytes().fold(0x7e_0000, add))
 }
 
 impl World {
@@ -274,7 +275,7 @@ impl World {
             "workspace" => super::volume_billing::command(self, words),
             "change-checkpoints" | "migrate-lease" => super::checkpoint::command(self, words),
             "set-policy" | "set-account" | "post" | "announce-spot" | "cancel-tariff" | "rewind" | "tick"
-            | "import" => super::billing::command(self, words),
+            | "import" | "assign" | "exchange" => super::billing::command(self, words),
             "create-service" | "update-service" | "service" | "check" => {
                 let request = Words {
                     verb: "create-lease".to_owned(),
@@ -775,7 +776,7 @@ impl World {
     }
 
     /// Reads `on=n1:0-3,6/n2:0`, with `cpu=` and `memory=` for each rank.
-    fn allocations(&mut self, words: &Words) -> ParseResult<Vec<Allocation>> {
+    pub fn allocations(&mut self, words: &Words) -> ParseResult<Vec<Allocation>> {
         let mut all = Vec::new();
         for (rank, part) in words
             .opt("on")

@@ -6,6 +6,7 @@ use holdfast_client::wire::account::{AccountList, AccountView, SpendLimitKind, S
 use holdfast_proto::billing::account::{Level, Status};
 use holdfast_proto::billing::display;
 use holdfast_proto::billing::money::minor_unit;
+use holdfast_proto::id::ReservationId;
 
 use super::{Tenant, payment};
 use crate::command::error::CliError;
@@ -72,7 +73,7 @@ fn overview(console: &Console<'_>, accounts: &[AccountView]) -> String {
         vec![
             account.tenant.to_string(),
             variant_name(&account.status),
-            balances(account),
+            balances(account) + &held(account).map(|held| format!(" ({held} held)")).unwrap_or_default(),
             display::amount(account.billed_micros.unwrap_or(account.spent_micros), &account.currency),
             money(account.micros_per_hour, &account.currency),
             format_time_left(account.lasts_ms),
@@ -99,11 +100,25 @@ fn details(console: &Console<'_>, account: &AccountView) -> String {
         ("status", variant_name(&account.status)),
         ("address", account.address.replace('\n', ", ")),
         ("balance", balances(account)),
+        (
+            "held",
+            held(account)
+                .map(|held| format!("{held}, for reservations and running leases"))
+                .unwrap_or_default(),
+        ),
         ("spent", format!("{spent} in {}, before tax", account.month)),
-        ("rate", format!("{} per hour", money(account.micros_per_hour, currency))),
+        ("rate", rate(account)),
         ("lasts", format_time_left(account.lasts_ms)),
         ("limits", if account.limits.is_empty() { "none" } else { "" }.to_owned()),
         ("warning", blocked_reason(account).unwrap_or_default()),
+        (
+            "idle",
+            listed(&account.idle_reservations, "while other leases pay for the same model"),
+        ),
+        (
+            "suspended",
+            listed(&account.suspended_reservations, "until funds and GPUs are available"),
+        ),
     ]);
     if account.limits.is_empty() {
         return text;
@@ -119,6 +134,26 @@ fn details(console: &Console<'_>, account: &AccountView) -> String {
     });
     let head = ["limit", "left", "lasts", "level", "at zero"];
     format!("{text}\n{}", render::table(console.width, &head, rows))
+}
+
+fn held(account: &AccountView) -> Option<String> {
+    (account.held_micros > 0).then(|| display::amount(account.held_micros, &account.currency))
+}
+
+fn rate(account: &AccountView) -> String {
+    let [all, storage] =
+        [account.micros_per_hour, account.storage_micros_per_hour].map(|rate| money(rate, &account.currency));
+    match account.storage_micros_per_hour {
+        0 => format!("{all} per hour"),
+        _ => format!("{all} per hour, of which {storage} for storage"),
+    }
+}
+
+fn listed(reservations: &[ReservationId], remark: &str) -> String {
+    match Vec::from_iter(reservations.iter().map(ToString::to_string)).join(", ") {
+        names if names.is_empty() => names,
+        names => format!("{names}, {remark}"),
+    }
 }
 
 fn name(limit: &SpendLimitView, currency: &str) -> String {
@@ -176,7 +211,13 @@ pub(super) fn blocked_reason(account: &AccountView) -> Option<String> {
         (Status::Active, Some(SpendLimitKind::Budget)) => "a higher budget or the next month",
         (Status::Active, None) => return None,
     };
-    Some(format!("workloads cannot run until {cause}"))
+    let has_reserved = account.status == Status::Active && account.held_micros > 0 && account.balance_micros > 0;
+    let which = if has_reserved && account.suspended_reservations.is_empty() {
+        " outside a reservation"
+    } else {
+        ""
+    };
+    Some(format!("workloads{which} cannot run until {cause}"))
 }
 
 #[cfg(test)]

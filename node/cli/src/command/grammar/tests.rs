@@ -211,3 +211,18 @@ fn commands_of_other_tools_point_to_the_equivalent() {
         assert!(outcome(line).contains(expected), "{line}: {}", outcome(line));
     }
 }
+
+#[test]
+fn a_named_plan_is_told_from_the_default() {
+    for line in [
+        "lease create 1xh100 --for 1h PLAN -- true",
+        "run 1xh100 PLAN -- true",
+        "plan 1xh100 PLAN",
+        "service create web 1xh100 PLAN -- true",
+    ] {
+        for (plan, is_named) in [("", false), ("--plan on-demand", true)] {
+            let parsed = outcome(&line.replace("PLAN", plan));
+            assert!(parsed.contains(&format!("is_named: {is_named}")), "{line}: {parsed}");
+        }
+    }
+}

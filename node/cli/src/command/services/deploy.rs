@@ -21,6 +21,8 @@ use reqwest::Method;
 use super::super::error::CliError;
 use super::super::fit::EngineArgs;
 use super::super::lease::LeaseArgs;
+use super::super::lease::plan::PlanChoice;
+use super::super::quote::idle_notice;
 use super::super::show::money;
 use super::super::terminal::Console;
 use super::super::upload::Upload;
@@ -345,7 +347,7 @@ impl DeployArgs {
     ) -> Result<(LeaseOrder, Job), CliError> {
         let InstanceArgs { lease, given } = self.instance;
         let (yes, archive, source) = (lease.yes, lease.job.archive(), lease.resume_from.clone());
-        let ports = lease.links.port.clone();
+        let (ports, plan) = (lease.links.port.clone(), lease.plan_choice);
         let mut request = lease.into_request(console)?;
         set_port(&mut request, &ports)?;
         (request.duration_ms, request.cap_micros) = (TERM_MS_DEFAULT, None);
@@ -374,8 +376,8 @@ impl DeployArgs {
             .inspect(|project| project.warn(console))
             .or(self.files);
         let archive = archive.map(|file| Upload::of_file(&file)).transpose()?;
-        if !yes && before.is_none_or(|before| price_terms(before) != price_terms(&request)) {
-            confirm(&request, instances_max, client, console).await?;
+        if before.is_none_or(|before| price_terms(before) != price_terms(&request)) {
+            confirm((&request, plan), (yes, instances_max), client, console).await?;
         }
         if let Some(project) = project {
             request.job.upload = match project.is_empty() {
@@ -416,17 +418,34 @@ fn price_terms(request: &LeaseOrder) -> impl PartialEq {
     )
 }
 
+/// Says whether a commitment pays for the instances and, unless `yes`, asks the user to accept their price.
 async fn confirm(
-    request: &LeaseOrder,
-    instances_max: u32,
+    (request, plan): (&LeaseOrder, PlanChoice),
+    (yes, instances_max): (bool, u32),
     client: &Client,
     console: &mut Console<'_>,
 ) -> Result<(), CliError> {
-    if !console.is_terminal {
+    if !yes && !console.is_terminal {
         let message =
             "cannot prompt for confirmation: pass --yes to accept the price, and --cap AMOUNT to limit the cost";
         return Err(CliError::Usage(message.to_owned()));
     }
+    if let Ok(quote) = client.query::<Quote>("/v1/quotes", &plan.body(request)).await {
+        if let Some(commitment) = quote.body.reservation.filter(|_| quote.body.guest) {
+            console.note(&format!(
+                "Instances use {commitment} while it has room, and are otherwise billed on demand."
+            ));
+        }
+        quote
+            .body
+            .idle_reservation
+            .into_iter()
+            .for_each(|idle| console.note(&idle_notice(idle)));
+    }
+    if yes {
+        return Ok(());
+    }
+    // With its plan named, the quote has the price of instances beyond the commitment.
     let quote: Quote = client.query("/v1/quotes", request).await?.body;
     for offer in &quote.offers {
         let [one, all] =
@@ -453,7 +472,7 @@ pub(super) async fn create(args: CreateArgs, client: &Client, console: &mut Cons
         args.settings(ServiceSettings::default(), console)?,
         args.health(HealthCheck::default()),
     );
-    let options = args.options(true, client).await?;
+    let (options, plan) = (args.options(true, client).await?, args.instance.lease.plan_choice);
     // With `--port` and no command, the image is a self-contained server. An upload is not needed and could hide the
     // image's files.
     let uploads = args.instance.given.contains("command") || !args.instance.given.contains("port");
@@ -467,7 +486,11 @@ pub(super) async fn create(args: CreateArgs, client: &Client, console: &mut Cons
         settings,
     };
     client
-        .command::<Applied>(Method::POST, "/v1/services", &WithOptions::new(request, options))
+        .command::<Applied>(
+            Method::POST,
+            "/v1/services",
+            &plan.body(&WithOptions::new(request, options)),
+        )
         .await?;
     follow(&target, detach, client, console).await
 }
@@ -497,7 +520,7 @@ pub(super) async fn update(args: UpdateArgs, client: &Client, console: &mut Cons
     };
     let (settings, health) = (args.settings(settings, console)?, args.health(health));
     let mut options = args.options(replace, client).await?;
-    let base = (!replace).then_some(&current);
+    let (base, plan) = ((!replace).then_some(&current), args.instance.lease.plan_choice);
     let (instance, job_from_flags) = args
         .instance_request(base, (upload || has_command, settings.instances_max), client, console)
         .await?;
@@ -505,6 +528,11 @@ pub(super) async fn update(args: UpdateArgs, client: &Client, console: &mut Cons
     if before.own_network && !instance.environment.contains_key(PORT_VARIABLE) {
         options.own_network = Some(false);
     }
+    if plan.is_named && before.uses_commitments {
+        options.use_commitments = Some(false);
+    }
+    // Only `--replace` returns to the default plan. An update that repeats the plan keeps the service's choice.
+    let plan = PlanChoice::new(plan.is_named || !replace);
     // With a command, the tenant expects a restart even if nothing has changed.
     let needs_rollout = restart || has_command || instance != before.instance || health != before.health;
     let update = ServiceUpdate {
@@ -516,7 +544,7 @@ pub(super) async fn update(args: UpdateArgs, client: &Client, console: &mut Cons
         .command::<Applied>(
             Method::POST,
             &target.path("/update"),
-            &WithOptions::new(update, options),
+            &plan.body(&WithOptions::new(update, options)),
         )
         .await?;
     let after = target.get(client).await?;

@@ -27,7 +27,7 @@ const PLANS: [(&str, Plan); 3] = [
 ];
 
 /// The tables of a file, in the order in which they are printed.
-const TABLES: [&str; 14] = [
+const TABLES: [&str; 15] = [
     "fees",
     "spot",
     "billing",
@@ -40,6 +40,7 @@ const TABLES: [&str; 14] = [
     "new_tenants",
     "discounts",
     "commitments",
+    "reservations",
     "cpu",
     "gpus",
 ];

@@ -13,7 +13,9 @@ use holdfast_proto::billing::money::WHOLE_PPM;
 use holdfast_proto::billing::policy::{
     DUE_DAYS_MAX, FREE_GRACE, LOST_WORK_MAX, Language, Policy, SLA_OBJECTIVE_PPM, split_invoice_number,
 };
+use holdfast_proto::billing::terms::{SERVICE_NOTICE_DEFAULT, SERVICE_NOTICE_MAX};
 use holdfast_proto::limits::{CAP_MICROS_MAX, STORAGE_BYTES_MAX, TEXT_BYTES_MAX};
+use holdfast_proto::reservation::{AHEAD_MS_MAX, RESERVATIONS_MAX, WINDOW_MS_MAX, WINDOW_MS_MIN};
 use holdfast_proto::time::Span;
 use holdfast_proto::volume::KEEP_UNPAID;
 use jiff::tz::TimeZone;
@@ -47,11 +49,15 @@ pub(super) enum Setting<'a> {
     TaxId(&'a mut Option<String>),
     LostWork(&'a mut Option<Span>),
     Retention(&'a mut Option<Span>),
+    /// A limit whose default depends on the tenant.
+    Window(&'a mut Option<Span>, RangeInclusive<Span>),
+    Reservations(&'a mut Option<u32>),
+    ServiceNotice(&'a mut Option<Span>),
 }
 
 /// Returns the table, key and policy field of each setting, in file order.
 #[rustfmt::skip]
-pub(super) fn settings(policy: &mut Policy) -> [(&'static str, &'static str, Setting<'_>); 33] {
+pub(super) fn settings(policy: &mut Policy) -> [(&'static str, &'static str, Setting<'_>); 38] {
     use Setting::*;
     [
         ("fees", "storage_per_gb_month", Price(&mut policy.storage_micros_per_gb_month)),
@@ -68,6 +74,7 @@ pub(super) fn settings(policy: &mut Policy) -> [(&'static str, &'static str, Set
         ("billing", "seller", Lines(&mut policy.seller)),
         ("billing", "sla_credits", Switch(&mut policy.sla_credits)),
         ("billing", "stop_notice", Duration(&mut policy.stop_notice, Span(0)..=DAY)),
+        ("billing", "service_notice", ServiceNotice(&mut policy.service_notice)),
         ("billing", "keep_months", Months(&mut policy.keep_months)),
         ("billing", "keep_unpaid", Retention(&mut policy.keep_unpaid)),
         ("billing", "lost_work_max", LostWork(&mut policy.lost_work_max)),
@@ -83,6 +90,10 @@ pub(super) fn settings(policy: &mut Policy) -> [(&'static str, &'static str, Set
         ("new_tenants", "devices", Quota(&mut policy.new_tenant_devices_max)),
         ("new_tenants", "storage", Storage(&mut policy.new_tenant_storage_bytes_max)),
         ("new_tenants", "trial_credit", Credit(&mut policy.trial_credit_micros)),
+        ("reservations", "shortest", Window(&mut policy.reservations.shortest, Span(WINDOW_MS_MIN)..=Span(WINDOW_MS_MAX))),
+        ("reservations", "ahead_max", Window(&mut policy.reservations.ahead_max, Span(0)..=Span(AHEAD_MS_MAX))),
+        ("reservations", "per_tenant", Reservations(&mut policy.reservations.per_tenant)),
+        ("reservations", "trial_credit", Switch(&mut policy.reservations.trial_credit)),
         ("tax", "name", Line(&mut policy.tax_name)),
         ("tax", "rate", Percent(&mut policy.tax_ppm)),
         ("tax", "included", Switch(&mut policy.tax_included)),
@@ -104,6 +115,13 @@ impl Setting<'_> {
                 *field = Some(parse_duration(text, Span(0)..=LOST_WORK_MAX)?).filter(|max| max.0 > 0)
             }
             Self::Retention(field) => *field = retention(text)?,
+            Self::Window(field, _) | Self::ServiceNotice(field) if is_default(text) => *field = None,
+            Self::Window(field, range) => *field = Some(parse_duration(text, range)?),
+            Self::ServiceNotice(field) => {
+                *field = Some(parse_duration(text, Span(0)..=SERVICE_NOTICE_MAX)?)
+                    .filter(|notice| *notice != SERVICE_NOTICE_DEFAULT)
+            }
+            Self::Reservations(field) => *field = reservations(text)?,
             Self::Percent(field) => *field = tax_rate(text)?,
             Self::Switch(field) => {
                 *field = match &*text.trim().to_ascii_lowercase() {
@@ -168,6 +186,9 @@ impl Setting<'_> {
             Self::Switch(field) => field.to_string(),
             Self::LostWork(field) => quoted(field.unwrap_or_default()),
             Self::Retention(field) => field.map_or(quoted("forever"), quoted),
+            Self::Window(field, _) => field.map_or(quoted("default"), quoted),
+            Self::Reservations(field) => field.map_or(quoted("default"), |count| count.to_string()),
+            Self::ServiceNotice(field) => quoted(field.unwrap_or(SERVICE_NOTICE_DEFAULT)),
             Self::Zone(field) => quoted(field.as_deref().unwrap_or("UTC")),
             Self::InvoiceNumber(field) | Self::TaxId(field) => quoted(field.as_deref().unwrap_or("none")),
             Self::Line(field) | Self::Lines(field) => quoted(field),
@@ -192,6 +213,21 @@ pub(super) fn quoted(text: impl Display) -> String {
 /// Whether a value removes its key.
 pub(super) fn is_none(text: &str) -> bool {
     text.trim().eq_ignore_ascii_case("none")
+}
+
+fn is_default(text: &str) -> bool {
+    text.trim().eq_ignore_ascii_case("default")
+}
+
+fn reservations(text: &str) -> Result<Option<u32>, String> {
+    if is_default(text) {
+        return Ok(None);
+    }
+    let count = text
+        .trim()
+        .parse()
+        .map_err(|_| "expected a number of reservations, or \"default\"")?;
+    check_range(count, 0..=RESERVATIONS_MAX).map(|count| u32::try_from(count).ok())
 }
 
 fn parse_duration(text: &str, range: RangeInclusive<Span>) -> Result<Span, String> {

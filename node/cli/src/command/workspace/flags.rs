@@ -52,7 +52,7 @@ pub(super) struct StartFlags {
     /// Minimum memory per GPU, such as 80GB.
     #[arg(long, value_parser = amount::gpu_memory)]
     gpu_memory: Option<u32>,
-    /// Pricing plan [default: the previous start's, or on-demand for a new workspace].
+    /// Pricing plan [default: the previous start's; at first, a commitment that has room, or else on-demand].
     #[arg(long, value_enum, default_value_if("spot", "true", "spot"))]
     plan: Option<PlanArg>,
     /// Highest spot price per GPU and hour, before any discount.
@@ -168,6 +168,7 @@ pub(super) enum ResettableOption {
     Command,
     FailoverAfter,
     OnNodeLoss,
+    Plan,
 }
 
 impl ResettableOption {
@@ -188,6 +189,7 @@ impl ResettableOption {
             Self::Cap => (None, vec!["cap_micros"]),
             Self::Command => (None, vec!["command"]),
             Self::FailoverAfter => (None, vec!["failover_after_ms"]),
+            Self::Plan => (None, vec!["plan", "spot_ceiling_micros"]),
             Self::OnNodeLoss => (None, vec!["on_node_loss"]),
         };
         let fields = match parent {

@@ -34,6 +34,7 @@ class StartOptions(TypedDict, total=False):
     spot: bool | None
     max_price: Amount | None
     cap: Amount | None
+    on_demand: bool | None
     reservation: str | None
     priority: int | None
     zones: Sequence[str] | None
@@ -187,7 +188,9 @@ OPTION_FIELDS: dict[str, tuple[str, Callable[[Any], object]]] = {
     "failover_after": ("failover_after_ms", lambda wait: 0 if wait in (0, "0") else _units.duration_ms(wait)),
     "on_node_loss": ("on_node_loss", _identity),
     "grace": ("grace_ms", _units.duration_ms),
-    "spot": ("plan", lambda spot: "spot" if spot else "on-demand"),
+    # Either chooses the plan if it is true. Otherwise `None` asks for the default, also after a workspace's last start.
+    "spot": ("plan", lambda _: None),
+    "on_demand": ("plan", lambda _: None),
     "max_price": ("spot_ceiling_micros", lambda amount: _units.scaled(amount, 1_000_000, "max_price")),
     "cap": ("cap_micros", lambda amount: _units.scaled(amount, 1_000_000, "cap")),
     "reservation": ("reservation", _identity),
@@ -215,6 +218,9 @@ def _apply(request: dict[str, Any], options: Mapping[str, object], known: Collec
         if value is not None:
             field, convert = OPTION_FIELDS[option]
             (request["job"] if field.startswith("job.") else request)[field.removeprefix("job.")] = convert(value)
+    if options.get("spot") and options.get("on_demand"):
+        raise ValueError("choose either spot or on_demand")
+    request |= {"plan": "spot"} if options.get("spot") else {"plan": "on-demand"} if options.get("on_demand") else {}
     if "spot_ceiling_micros" in request and not options.get("spot"):
         raise ValueError("max_price applies only to spot leases; add spot=True")
 
@@ -256,6 +262,9 @@ def build(gpus: str, duration: Duration, command: Command, options: Options) -> 
     request["command"] = _argv(command)
     inputs = strings(options.get("inputs") or [])
     _apply(request, {**options, "inputs": [text for text in inputs if "://" in text] or None}, Options.__annotations__)
+    # Only a workspace has an earlier plan to forget.
+    if request.get("plan") is None:
+        request.pop("plan", None)
     if lease_inputs := [_lease_input(text) for text in inputs if "://" not in text]:
         request["lease_inputs"] = lease_inputs
     if "running_max" in request:

@@ -3,14 +3,18 @@
 //! A volume is deleted only after the last warning's notice period. That period starts when the warning is issued,
 //! however late, and gaps in the log extend it.
 
+use holdfast_proto::billing::account::Cause;
 use holdfast_proto::event::Event;
 use holdfast_proto::time::{Span, Timestamp};
+use holdfast_proto::version::RELEASE_0_4;
 use holdfast_proto::volume::{Unpaid, UnpaidNotice, UnpaidStage};
 
 use super::{Change, check_unused, remove};
 use crate::machine::State;
 use crate::machine::billing::funds::Funds;
+use crate::machine::decide::settle;
 use crate::machine::draft::Draft;
+use crate::machine::state::Lease;
 use crate::machine::volume::VolumeRef;
 
 /// Notice period of the last warning: longer than a weekend, but at most half of the countdown.
@@ -23,7 +27,17 @@ impl State {
         limit.is_some_and(|limit| funds.balance_micros.saturating_add_unsigned(limit) < 0)
             && self.current_policy().storage_micros_per_gb_month > 0
             && (volume.status.over_limit || (self.billed_bytes(volume) > 0 && self.unsaved_node(volume).is_none()))
-            && check_unused(self, volume).is_ok()
+            && match self.cluster.level >= RELEASE_0_4 {
+                // A queued lease or an idle service costs nothing, and would keep the volume for ever.
+                true => self.users_of(volume).all(|lease| !lease.holds_gpus()),
+                false => check_unused(self, volume).is_ok(),
+            }
+    }
+
+    /// Returns the live leases that mount a volume.
+    fn users_of<'a>(&'a self, volume: VolumeRef<'a>) -> impl Iterator<Item = &'a Lease> {
+        let readers = self.readers_of(volume.name).filter_map(|(id, _)| self.leases.get(&id));
+        readers.map(AsRef::as_ref).chain(self.writer_of(volume))
     }
 
     /// Returns the step of a volume's countdown that is due.
@@ -73,6 +87,9 @@ pub(in crate::machine::decide) fn advance(draft: &mut Draft, notice: UnpaidNotic
     };
     if notice.stage == UnpaidStage::Deleted {
         assert!(volume.has_last_warning(), "{} is deleted without warning", volume.name);
+        for id in Vec::from_iter(draft.state().users_of(volume).map(Lease::id)) {
+            settle::end_unpaid(draft, id, Cause::Funds);
+        }
         remove(draft, &notice.volume);
     } else {
         let mut change = Change::of(volume);
