@@ -177,6 +177,7 @@ def test_only_an_unknown_recipient_loses_a_message_and_none_blocks_another(shop,
     cluster = shop.cluster
     replies = {
         "gone": "550 5.1.1 No such user",
+        "unknown": "550 User not found",
         "grey": "450 4.2.0 Later",
         "relay": "554 5.7.1 Relay denied",
         "well": "",
@@ -188,7 +189,7 @@ def test_only_an_unknown_recipient_loses_a_message_and_none_blocks_another(shop,
     wait(lambda: cluster.json("email", "show")["queued"] == 2, "two deferred messages")
     smtp.recipient_replies.clear()
     await_empty(cluster)
-    assert [len(smtp.find(f"{tenant}@example.com")) for tenant in replies] == [0, 1, 1, 1]
+    assert [len(smtp.find(f"{tenant}@example.com")) for tenant in replies] == [0, 0, 1, 1, 1]
 
 
 def test_tls_is_verified_and_never_skipped(tmp_path):
