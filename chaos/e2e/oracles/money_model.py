@@ -27,6 +27,7 @@ UNREPORTED = SECOND
 # The promised tolerance: billed time may exceed the true time by this much for each infrastructure fault.
 FAULT_EXCESS_MAX = 5 * SECOND
 STOP_EVENTS = ("lease-ending", "lease-preempted", "lease-displaced", "placement-abandoned", "allocation-exited")
+EXPIRY_EVENTS = ("lease-activated", "lease-renewed")
 
 Period = set[int]
 
@@ -233,9 +234,9 @@ class History:
             since = max(requested, end.least - grace) if keep else requested
             least, stop = least - between(since + grace, end.most), Bounds(min(since, stop.least), stop.most)
         # A lease need not be billed beyond its expiry, even if SIGTERM comes late.
-        for expires in (e.data["expires"] for e in events if e.type == "lease-activated"):
-            if expires < stop.least:
-                least, stop = least - between(expires, end.most), Bounds(expires, stop.most)
+        expires = max((e.data["expires"] or 0 for e in events if e.type in EXPIRY_EVENTS), default=0)
+        if 0 < expires < stop.least:
+            least, stop = least - between(expires, end.most), Bounds(expires, stop.most)
         gaps = disrupted | union(map(self.fault_window, self.faults_of(nodes)))
         if len(nodes) > 1 or not gaps.isdisjoint(most):
             least -= set(sorted(at for at in least if at < stop.least)[:UNREPORTED])
@@ -282,6 +283,7 @@ class History:
             between(rank.forked, rank.last_seen + self.tolerance(rank.last_seen))
             - self.unbilled_periods(rank, False)[0]
             for rank in ranks
+            if rank.node == node
         )
         return union(certain) - union(used), union(map(self.fault_window, faults)) | self.false_suspicions(node)
 

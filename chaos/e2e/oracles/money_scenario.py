@@ -21,7 +21,7 @@ from typing import Any
 
 from cluster import Cluster, Machine, Node, wait
 from lab import Lab, lab
-from money_model import SECOND, Bounds, Event, Fault, History
+from money_model import EXPIRY_EVENTS, SECOND, Bounds, Event, Fault, History
 from services import call
 
 # Dollars per GPU-hour. A second costs several cents, but not a whole number of them, which exercises rounding.
@@ -54,19 +54,89 @@ class Commitment:
     waived: bool = False
 
 
-class Scenario:
-    def __init__(self, seed: int, network: Lab, cluster: Cluster) -> None:
-        self.seed, self.network, self.cluster = seed, network, cluster
-        self.rng = random.Random(seed)
+class Recorder:
+    """Sends an operator's requests, and records a scenario's steps, events and load."""
+
+    token: str
+
+    def __init__(self, seed: int, cluster: Cluster) -> None:
+        self.seed, self.cluster = seed, cluster
         self.history = History()
         self.began = now()
         self.steps: list[str] = []
+        self.down: list[Node] = []
+        # Seconds by which the nodes' clocks are ahead.
+        self.offset = 0
+        # Cluster time at which the boot clock read zero.
+        self.boot_ms = (time.time() - time.clock_gettime(time.CLOCK_BOOTTIME)) * 1000
+
+    def log_step(self, step: str) -> None:
+        self.steps.append(f"{(now() - self.began) / SECOND:6.2f} {step}")
+
+    def healthy_node(self) -> Node:
+        return next(node for node in self.cluster.nodes if node not in self.down)
+
+    def request(self, method: str, path: str, body: object = None, allow: int = 0) -> Any:
+        """Repeats a request until its outcome is known. Returns None for the status `allow`."""
+        request_id = f"{round((time.time() + self.offset) * 1000)}-{uuid.uuid4().hex[:16]}"
+
+        def send() -> tuple[int, str] | None:
+            with suppress(OSError, HTTPException):
+                response = self.cluster.http(
+                    method, path, body, token=self.token, node=self.healthy_node(), request_id=request_id
+                )
+                return None if response[0] in (429, 503) else response
+            return None
+
+        status, text = wait(send, f"{method} {path}")
+        if status >= 400 and status != allow:
+            raise RuntimeError(f"{method} {path} {body}: {status} {text}")
+        return None if status == allow else json.loads(text)
+
+    def get(self, path: str) -> Any:
+        return self.request("GET", f"/v1/{path}")
+
+    def to_ticks(self, ms: int) -> int:
+        return round((ms - self.boot_ms) * SECOND / 1000)
+
+    def events(self, *flags: str) -> list[Event]:
+        self.get("nodes")
+        found = []
+        for line in self.cluster.ok("--json", "events", "--address", self.healthy_node().address, *flags).splitlines():
+            event = json.loads(line)
+            kind, data = event["type"].removeprefix("holdfast."), event["data"]
+            data |= {"since": self.to_ticks(data["since"])} if kind == "silence-ended" else {}
+            data |= {"expires": self.to_ticks(data["expires"])} if kind in EXPIRY_EVENTS and data["expires"] else {}
+            data |= {"node": str(data["node"])} if "node" in data else {}
+            found.append(Event(self.to_ticks(event["timems"]), kind, data))
+        return found
+
+    def record_events(self) -> None:
+        sent = now()
+        # This request only writes an event, whose timestamp shows the lag of cluster time.
+        self.request("PUT", f"/v1/tenants/late-{self.seed}", {})
+        self.history.events = self.events()
+        # Only a clock that lags stamps a request with a time before it was sent.
+        stamps = [e.at for e in self.history.events if e.type == "tenant-set"]
+        self.history.clock_lag = min(max(0, sent - stamps[-1]), LAG_MAX)
+
+    def probe_latency(self, done: threading.Event) -> None:
+        """Measures how long this machine takes to wake a thread and run a small program."""
+        while (due := now() + SECOND // 4) and not done.wait(0.25):
+            call("setsid", self.cluster.binary, "--version")
+            self.history.probes.append((due, now()))
+
+
+class Scenario(Recorder):
+    def __init__(self, seed: int, network: Lab, cluster: Cluster) -> None:
+        super().__init__(seed, cluster)
+        self.network = network
+        self.rng = random.Random(seed)
         self.lease_specs: dict[str, dict[str, Any]] = {}
         # Their specs by lease. They are kept out of `lease_specs`, so that random releases skip them.
         self.arrays_and_dependents: dict[str, dict[str, Any]] = {}
         self.commitments: list[Commitment] = []
         self.machines: dict[str, Machine] = {}
-        self.down: list[Node] = []
         self.journal = cluster.root / "journal"
         # The tariff's minimum charge in seconds, and its tax rate in percent.
         self.minimum = self.rng.choice([0, 2, 5])
@@ -75,8 +145,7 @@ class Scenario:
         # end would not work, because this process checks certificates on the real clock.
         month_end = datetime.now(UTC).replace(day=1, hour=0, minute=0, second=0, microsecond=0)
         self.offset = round(month_end.timestamp() - time.time()) - self.setup_seconds() - self.rng.randint(8, 30)
-        # Cluster time at which the boot clock read zero.
-        self.boot_ms = (time.time() + self.offset - time.clock_gettime(time.CLOCK_BOOTTIME)) * 1000
+        self.boot_ms += self.offset * 1000
         self.month = f"{month_end:%Y-%m}"
 
     def setup_seconds(self) -> int:
@@ -85,9 +154,6 @@ class Scenario:
         for _ in range(5):
             call(self.cluster.binary, "--version")
         return min(30, 30 * (now() - since) // SECOND)
-
-    def log_step(self, step: str) -> None:
-        self.steps.append(f"{(now() - self.began) / SECOND:6.2f} {step}")
 
     def start(self, cleanup: ExitStack) -> None:
         cluster = self.cluster
@@ -136,29 +202,6 @@ class Scenario:
     def new_boot_id(self, name: str) -> Path:
         (path := self.cluster.root / f"{name}.boot").write_text(f"{uuid.uuid4()}\n")
         return path
-
-    def healthy_node(self) -> Node:
-        return next(node for node in self.cluster.nodes if node not in self.down)
-
-    def request(self, method: str, path: str, body: object = None, allow: int = 0) -> Any:
-        """Repeats a request until its outcome is known. Returns None for the status `allow`."""
-        request_id = f"{round((time.time() + self.offset) * 1000)}-{uuid.uuid4().hex[:16]}"
-
-        def send() -> tuple[int, str] | None:
-            with suppress(OSError, HTTPException):
-                response = self.cluster.http(
-                    method, path, body, token=self.token, node=self.healthy_node(), request_id=request_id
-                )
-                return None if response[0] in (429, 503) else response
-            return None
-
-        status, text = wait(send, f"{method} {path}")
-        if status >= 400 and status != allow:
-            raise RuntimeError(f"{method} {path} {body}: {status} {text}")
-        return None if status == allow else json.loads(text)
-
-    def get(self, path: str) -> Any:
-        return self.request("GET", f"/v1/{path}")
 
     def command(self, runtime_s: float, stop_delay_s: float, env: str = "/usr/bin/env") -> list[str]:
         job = [Path(__file__).parents[1] / "jobs/journal.py", self.journal, runtime_s, stop_delay_s]
@@ -223,11 +266,24 @@ class Scenario:
         zones = [self.zone(node) for node in self.cluster.nodes[:2]]
         self.lease(stops=[(4, 10)], label="half-launched", zones=zones, command=command, **self.gang_fields())
 
+    def launch_reserved_gang(self, gpus: list[Any]) -> None:
+        """Starts a gang on a commitment that spans the nodes of `gpus`."""
+        isolation, reservation = self.rng.choice(["freeze", "stop", "keep"]), self.create_commitment(gpus)
+        self.lease(plan="reserved", reservation=reservation, isolation=isolation, **self.gang_fields())
+
+    def renew(self) -> None:
+        """Renews a short lease, before its start or while it runs."""
+        lease = self.lease(duration_ms=self.rng.randint(3000, 5000))
+        time.sleep(self.rng.choice([0, 1]))
+        more = {"more_ms": self.rng.randint(1000, 20_000)}
+        self.log_step(f"renew {lease}, {more}: {self.request('POST', f'/v1/leases/{lease}/renew', more, allow=409)}")
+
     def run_random_actions(self, count: int) -> None:
         rng = self.rng
         actions: list[Callable[[], object]] = [
             self.release_early,
             self.migrate,
+            self.renew,
             self.release_any,
             self.release_any,
             lambda: self.lease(rng.randint(0, 8), **self.gang_fields()),
@@ -262,6 +318,7 @@ class Scenario:
         gpus = sorted(self.get("gpus")["gpus"], key=lambda gpu: gpu["label"] != victim.name)
         self.lease(plan="reserved", reservation=self.create_commitment(gpus[:1]))
         self.create_commitment([gpus[1], gpus[-1]])
+        self.launch_reserved_gang([gpus[3], gpus[-3]])
         self.create_commitment(gpus[2:3])
         # The second preempts the first, once that has run for 30 s.
         for plan in ("spot", "on-demand"):
@@ -271,7 +328,9 @@ class Scenario:
         self.lease(**self.gang_fields(), **prefer_victim)
         self.lease(tenant="prepaid", isolation=rng.choice(["freeze", "keep"]), **prefer_victim)
         flags = ["--tenant=postpaid", f"--prefer=zone:{self.zone(victim)}=1000", "--no-upload", "--yes"]
-        self.cluster.ok("service", "create", "web", "1xh100", *flags, "--", *self.command(FOREVER, 0))
+        self.cluster.ok(
+            "service", "create", "web", "1xh100", "--plan=on-demand", *flags, "--", *self.command(FOREVER, 0)
+        )
         self.launch_partial_gang()
         self.lease(0, tenant="short", devices=2, single_node=True)
         self.release_early()
@@ -343,21 +402,6 @@ class Scenario:
                 return False
         return all(node["status"] == "ready" for node in self.get("nodes")["nodes"])
 
-    def to_ticks(self, ms: int) -> int:
-        return round((ms - self.boot_ms) * SECOND / 1000)
-
-    def events(self, *flags: str) -> list[Event]:
-        self.get("nodes")
-        found = []
-        for line in self.cluster.ok("--json", "events", "--address", self.healthy_node().address, *flags).splitlines():
-            event = json.loads(line)
-            kind, data = event["type"].removeprefix("holdfast."), event["data"]
-            data |= {"since": self.to_ticks(data["since"])} if kind == "silence-ended" else {}
-            data |= {"expires": self.to_ticks(data["expires"])} if kind == "lease-activated" else {}
-            data |= {"node": str(data["node"])} if "node" in data else {}
-            found.append(Event(self.to_ticks(event["timems"]), kind, data))
-        return found
-
     def execute(self, check: Callable[[], None]) -> None:
         """Fails one node and the whole cluster, in either order, and calls `check` after each."""
         rng, nodes = self.rng, self.cluster.nodes
@@ -394,19 +438,7 @@ class Scenario:
         wait(lambda: not any(node.workload_pids() for node in self.cluster.nodes), "every process to exit")
         wait(lambda: not any(gpu["leased"] for gpu in self.get("gpus")["gpus"]), "every exit to be reported")
         wait(lambda: self.get("tenants/postpaid/account")["month"] == self.month, "the month end")
-        sent = now()
-        # This request only writes an event, whose timestamp shows the lag of cluster time.
-        self.request("PUT", f"/v1/tenants/late-{self.seed}", {})
-        self.history.events = self.events()
-        # Only a clock that lags stamps a request with a time before it was sent.
-        stamps = [e.at for e in self.history.events if e.type == "tenant-set"]
-        self.history.clock_lag = min(max(0, sent - stamps[-1]), LAG_MAX)
-
-    def probe_latency(self, done: threading.Event) -> None:
-        """Measures how long this machine takes to wake a thread and run a small program."""
-        while (due := now() + SECOND // 4) and not done.wait(0.25):
-            call("setsid", self.cluster.binary, "--version")
-            self.history.probes.append((due, now()))
+        self.record_events()
 
 
 @contextmanager
