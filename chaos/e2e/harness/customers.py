@@ -14,15 +14,16 @@ import ssl
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from http.cookiejar import CookieJar
-from typing import Any
+from typing import TYPE_CHECKING, Any
 from urllib import request
 from urllib.error import HTTPError
 from urllib.parse import parse_qs, urlencode
 
-from playwright.sync_api import Page
-
 from cluster import Arg, Cluster, Env, Node, wait
 from identity_provider import IdentityProvider, Person
+
+if TYPE_CHECKING:
+    from playwright.sync_api import Page
 
 
 class SignInError(Exception):
@@ -118,12 +119,12 @@ class Shop:
     def sign_up(self, name: str, node: Node | None = None, **query: str) -> Customer:
         return self.sign_in(name, node, sign_up="true", **query)
 
-    def enter(self, page: Page, name: str, **query: str) -> None:
+    def enter(self, page: "Page", name: str, **query: str) -> None:
         """Signs in or up in a page that has not visited the provider yet."""
         page.goto(f"/v1/sign-in/oidc?{urlencode(query)}")
         self.authenticate(page, name)
 
-    def authenticate(self, page: Page, name: str) -> None:
+    def authenticate(self, page: "Page", name: str) -> None:
         """Fills in the provider's form, and waits until the page is back at the console."""
         page.locator("input[name=login]").fill(name)
         page.get_by_role("button", name="Sign in").click()
