@@ -11,6 +11,7 @@ macro_rules! named {
     )*};
 }
 
+pub mod branding;
 pub mod mail;
 pub mod member;
 pub mod payment;
@@ -19,11 +20,13 @@ pub mod sign_up;
 
 use serde::{Deserialize, Serialize};
 
+use self::branding::BrandingChange;
 use self::mail::{Contact, MailId};
 use self::member::{MemberChange, Resource};
 use self::payment::{Receipt, Reversal};
 pub use self::problem::CustomerProblem;
 use self::sign_up::{Application, Storefront};
+use crate::billing::account::Budget;
 use crate::billing::policy::Language;
 use crate::id::TenantId;
 use crate::tenant::AccessToken;
@@ -81,4 +84,8 @@ pub enum CustomerAction {
     MailDone(Vec<MailId>),
     /// An administrator makes a user the owner of a resource.
     Transfer(TenantId, Resource, String),
+    /// An operator changes the storefront's logo, headline or help link.
+    SetBranding(BrandingChange),
+    /// An administrator sets or removes the tenant's own budget.
+    SetBudget(TenantId, Option<Budget>),
 }

@@ -972,6 +972,10 @@ impl Event {
             Self::RequestRefused { rejection } => codes::reader_version(rejection.code()),
             Self::AccessTokenCreated(token) if token.role == crate::tenant::Role::Metrics => FLEETS,
             Self::AccessTokenCreated(token) if token.role == crate::tenant::Role::Member => SELF_SERVICE,
+            Self::AccountSet { account, .. } if account.own_budget.is_some() => crate::version::RELEASE_0_4,
+            Self::SpendAlerted(alert) if alert.scope == crate::billing::account::Scope::OwnBudget => {
+                crate::version::RELEASE_0_4
+            }
             Self::AccountSet { account, .. } if !account.members.is_empty() => SELF_SERVICE,
             Self::SpendAlerted(alert) if matches!(alert.scope, crate::billing::account::Scope::Member(_)) => {
                 SELF_SERVICE

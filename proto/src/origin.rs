@@ -130,7 +130,9 @@ fn allowed_for_service<'a>(tenant: &'a TenantId, action: &ServiceAction) -> Allo
 fn allowed_for_customer(action: &CustomerAction) -> Allowed<'_> {
     use CustomerAction as Action;
     match action {
-        Action::SetStorefront(_) | Action::Review(..) | Action::SetContact(..) => Allowed::Operator,
+        Action::SetStorefront(_) | Action::SetBranding(_) | Action::Review(..) | Action::SetContact(..) => {
+            Allowed::Operator
+        }
         Action::SignUp(..) | Action::Enter { .. } | Action::Pay(..) | Action::Reverse { .. } | Action::MailDone(_) => {
             Allowed::Voter
         }
@@ -138,6 +140,7 @@ fn allowed_for_customer(action: &CustomerAction) -> Allowed<'_> {
         | Action::RemoveMember(tenant, _)
         | Action::Share(tenant, ..)
         | Action::Transfer(tenant, ..)
+        | Action::SetBudget(tenant, _)
         | Action::SetAddress(tenant, _) => Allowed::TenantOf(tenant),
         Action::MemberToken(_, token) => token.tenant.as_ref().map_or(Allowed::Operator, Allowed::TenantOf),
         Action::SetLanguage(_) => Allowed::Bearer,

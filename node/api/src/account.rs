@@ -1,6 +1,7 @@
 //! Tenants' accounts: balances, credit limits, budgets, status and billing address.
 //!
-//! Only operators change an account. Every token that sees a tenant's leases and events also reads its account.
+//! Operators change an account, and its administrators its address and their own budget.
+//! Every token that sees a tenant's leases and events also reads its account.
 
 pub(crate) mod notice;
 #[cfg(test)]
@@ -103,6 +104,8 @@ pub(crate) struct BudgetQuery {
 }
 
 /// Sets the monthly budget of a tenant or of one of its projects.
+///
+/// A tenant's administrator sets the tenant's own budget, which applies beside the operator's.
 #[utoipa::path(put, path = "/v1/tenants/{tenant}/budget", tag = "accounts", request_body = BudgetOrder,
     params(("tenant" = String, Path, description = "Tenant name"),
         ("project" = Option<String>, Query, description = "Project name; the whole tenant when absent")),
@@ -116,10 +119,10 @@ pub(crate) async fn set_budget(
         micros: order.amount_micros,
         stop: order.stop,
     });
-    target.change(AccountChange::Budget { project, budget }).await
+    target.change_budget(project, budget).await
 }
 
-/// Removes the monthly budget of a tenant or of one of its projects.
+/// Removes the monthly budget of a tenant or of one of its projects. A tenant's administrator removes only its own.
 #[utoipa::path(delete, path = "/v1/tenants/{tenant}/budget", tag = "accounts",
     params(("tenant" = String, Path, description = "Tenant name"),
         ("project" = Option<String>, Query, description = "Project name; the whole tenant when absent")),
@@ -128,7 +131,7 @@ pub(crate) async fn remove_budget(
     target: Target,
     Query(BudgetQuery { project }): Query<BudgetQuery>,
 ) -> Result<Response, Failure> {
-    target.change(AccountChange::Budget { project, budget: None }).await
+    target.change_budget(project, None).await
 }
 
 /// Sets a tenant's name and address on invoices. Closed months keep theirs.
@@ -174,6 +177,21 @@ impl Target {
     async fn change(&self, change: AccountChange) -> Result<Response, Failure> {
         let tenant = self.tenant.clone();
         self.issue(Action::SetAccount { tenant, change }).await
+    }
+
+    async fn change_budget(&self, project: Option<ProjectId>, budget: Option<Budget>) -> Result<Response, Failure> {
+        if self.caller.role == Role::Operator {
+            return self.change(AccountChange::Budget { project, budget }).await;
+        }
+        if project.is_some() {
+            return Err(Failure::not_allowed("only an operator may change a project's budget"));
+        }
+        if let Some(project) = &self.caller.project {
+            let detail = format!("the budget covers the whole tenant, and this token belongs to project {project}");
+            return Err(Failure::not_allowed(detail));
+        }
+        let action = CustomerAction::SetBudget(self.tenant.clone(), budget);
+        self.issue(crate::member::command(action)).await
     }
 }
 
@@ -279,7 +297,7 @@ fn views_for(caller: &Caller, reading: &Reading, only: Option<&TenantId>) -> Res
 fn limit(state: &Machine, gauge: &Gauge) -> SpendLimitView {
     let (kind, project) = match &gauge.scope {
         Scope::Funds => (SpendLimitKind::Funds, None),
-        Scope::Budget | Scope::Member(_) => (SpendLimitKind::Budget, None),
+        Scope::Budget | Scope::OwnBudget | Scope::Member(_) => (SpendLimitKind::Budget, None),
         Scope::Project(project) => (SpendLimitKind::Budget, Some(project.clone())),
     };
     // Stopping workloads for lack of funds can leave a remainder that rounds to zero. Report it as exhausted.
@@ -293,6 +311,7 @@ fn limit(state: &Machine, gauge: &Gauge) -> SpendLimitView {
             _ => None,
         },
         project,
+        own: gauge.scope == Scope::OwnBudget,
         limit_micros: gauge.limit_micros,
         left_micros: gauge.left_micros,
         micros_per_hour: gauge.micros_per_hour,

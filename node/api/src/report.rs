@@ -2,6 +2,7 @@
 //!
 //! A closed month's invoice depends only on that month's records and on earlier totals, so every replica returns the same bytes.
 
+mod days;
 pub(crate) mod endpoint;
 mod invoice;
 mod ledger;
@@ -64,6 +65,16 @@ pub fn render_invoice(state: &State, now: Timestamp, request: &InvoiceRequest) -
         Format::Hledger => invoice::journal::journal(&invoice, settings, &source.entries),
     };
     Ok((invoice.number, text))
+}
+
+/// Returns an invoice's number and its PDF file, whatever the request's `format`. Blocks on the disk.
+fn render_pdf(state: &State, now: Timestamp, request: &InvoiceRequest) -> Result<(String, Vec<u8>), Failure> {
+    let mut source = invoice::Source::read(&Ledger::open(state, now)?, request)?;
+    // No PDF was ever issued in the earlier layout.
+    source.settings.is_concise = true;
+    let invoice = source.invoice(false);
+    let file = invoice::pdf::file(&invoice, &source.settings);
+    Ok((invoice.number, file))
 }
 
 fn json(value: &impl serde::Serialize) -> String {

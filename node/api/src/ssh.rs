@@ -25,6 +25,7 @@ use crate::command::issue;
 use crate::problem::Failure;
 use crate::read::{self, Reading};
 use crate::secret::ListQuery;
+use crate::storefront::address;
 
 /// The nodes that have the host key, ready ones first. A worker's claim to have it is not trusted.
 fn servers(state: &Machine) -> Vec<(&Node, &SshServer)> {
@@ -36,11 +37,17 @@ fn servers(state: &Machine) -> Vec<(&Node, &SshServer)> {
 }
 
 fn addresses(state: &Machine) -> Vec<String> {
-    let mut addresses = Vec::new();
+    let (mut ranked, mut addresses) = (Vec::new(), Vec::new());
     for (node, ssh) in servers(state) {
-        let mut own = node.spec.address.clone();
+        let (is_down, mut own) = (node.status != NodeStatus::Ready, node.spec.address.clone());
         own.main_port = ssh.port;
-        let address = ssh.address.clone().unwrap_or_else(|| own.to_string());
+        let public = ssh.address.clone().or_else(|| address::of_port(state, node, ssh.port));
+        ranked.extend(public.map(|address| ((is_down, false), address)));
+        // Clients try each address in turn, so the node's own remains as a fallback.
+        ranked.extend(ssh.address.is_none().then(|| ((is_down, true), own.to_string())));
+    }
+    ranked.sort_by_key(|(rank, _)| *rank);
+    for (_, address) in ranked {
         if !addresses.contains(&address) {
             addresses.push(address);
         }

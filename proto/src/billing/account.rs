@@ -45,12 +45,14 @@ positional! {
     pub enum Scope {
         /// The balance and credit limit.
         Funds,
-        /// The tenant's budget.
+        /// The budget that an operator has set for the tenant.
         Budget,
         /// A project's budget.
         Project(ProjectId),
         /// A user's budget.
         Member(String),
+        /// The budget that the tenant has set for itself.
+        OwnBudget,
     }
 
     /// How close a limit is to being exhausted.
@@ -155,14 +157,25 @@ pub struct Account {
     /// Its users' monthly budgets, which stop their workloads.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub members: BTreeMap<String, u64>,
+    /// The monthly budget that its administrators have set. It applies beside `budget`, so it cannot loosen that.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub own_budget: Option<Budget>,
 }
 
 impl Account {
+    /// Returns the budgets of the whole tenant: the operator's, and then its own.
+    #[doc(hidden)]
+    pub fn budgets(&self) -> impl Iterator<Item = (Scope, Budget)> + use<> {
+        let both = [(Scope::Budget, self.budget), (Scope::OwnBudget, self.own_budget)];
+        both.into_iter().filter_map(|(scope, budget)| Some((scope, budget?)))
+    }
+
     /// Whether it has a credit limit or any budget.
     #[must_use]
     pub fn is_limited(&self) -> bool {
         self.credit_limit_micros.is_some()
             || self.budget.is_some()
+            || self.own_budget.is_some()
             || !self.projects.is_empty()
             || !self.members.is_empty()
     }

@@ -204,6 +204,31 @@ positional! {
         pub user: String,
     }
 
+    /// What a lease ran as part of.
+    #[serde(rename_all = "kebab-case")]
+    #[cfg_attr(feature = "schema", schema(as = LeaseParent))]
+    #[non_exhaustive]
+    pub enum Parent {
+        /// A workspace.
+        Workspace(Name),
+        /// A service.
+        Service(Name),
+        /// An array, with its name.
+        Array(LeaseId, Option<Name>),
+    }
+
+    /// A lease's parent, recorded when the lease or the month ends.
+    pub struct ParentRecord {
+        /// The tenant.
+        pub tenant: TenantId,
+        /// The month.
+        pub month: Month,
+        /// The lease.
+        pub lease: LeaseId,
+        /// Its parent.
+        pub parent: Parent,
+    }
+
     /// One record of the ledger's journal.
     #[serde(rename_all = "kebab-case")]
     #[cfg_attr(feature = "schema", schema(as = BillingRecord))]
@@ -216,6 +241,8 @@ positional! {
         Invoice(InvoiceHead),
         /// A subject's owner.
         Owner(OwnerRecord),
+        /// A lease's parent.
+        Parent(ParentRecord),
     }
 
     /// The progress of an import.
@@ -392,6 +419,7 @@ impl Record {
             Self::Lease(lease) => lease.month,
             Self::Invoice(head) => head.month,
             Self::Owner(owner) => owner.month,
+            Self::Parent(parent) => parent.month,
         }
     }
 
@@ -402,6 +430,7 @@ impl Record {
             Self::Entry(Entry { item, .. }) | Self::Lease(LeaseMonth { item, .. }) => &item.tenant,
             Self::Invoice(head) => &head.tenant,
             Self::Owner(owner) => &owner.tenant,
+            Self::Parent(parent) => &parent.tenant,
         }
     }
 
@@ -410,7 +439,7 @@ impl Record {
     pub fn lease(&self) -> Option<LeaseId> {
         match self {
             Self::Entry(Entry { item, .. }) | Self::Lease(LeaseMonth { item, .. }) => item.lease(),
-            Self::Invoice(_) | Self::Owner(_) => None,
+            Self::Invoice(_) | Self::Owner(_) | Self::Parent(_) => None,
         }
     }
 }

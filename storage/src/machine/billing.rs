@@ -84,6 +84,7 @@ macro_rules! book_maps {
         $each!(32, tombstones);
         $each!(33, gaps);
         $each!(34, unconfirmed);
+        $each!(37, closing_versions);
     };
 }
 pub(super) use book_maps;
@@ -130,6 +131,8 @@ pub struct Books {
     pub(super) tallies: Map<(Month, TenantId, String), Tally>,
     /// The tariff version under which each month closed, since cluster version 19.
     pub(super) closings: Map<Month, u32>,
+    /// The cluster version at which each month closed, since version 25.
+    pub(super) closing_versions: Map<Month, u32>,
     /// Consecutive invoice numbers.
     pub(super) numbers: Map<(Month, TenantId, String), String>,
     /// The last counter issued for each invoice number prefix.

@@ -1,11 +1,14 @@
 //! Queries over the storefront, people, tenants' members, online payments and the outbox.
 
+use holdfast_proto::billing::account::Scope;
+use holdfast_proto::customer::branding::Branding;
 use holdfast_proto::customer::mail::{Contact, Mail, MailId};
 use holdfast_proto::customer::member::{Membership, MembershipStatus};
 use holdfast_proto::customer::payment::{OnlinePayment, Reversal, UNCREDITED};
 use holdfast_proto::customer::sign_up::{Application, Storefront};
 use holdfast_proto::fields::Entity;
 use holdfast_proto::id::{Cursor, LeaseId, TenantId};
+use holdfast_proto::version::RELEASE_0_4;
 
 use super::State;
 
@@ -15,6 +18,12 @@ impl State {
     #[must_use]
     pub fn storefront(&self) -> Option<&Storefront> {
         self.fields_of(&Entity::Cluster).storefront.as_deref()
+    }
+
+    /// Returns the storefront's logo, headline and help link, if an operator has set any.
+    #[must_use]
+    pub fn branding(&self) -> Option<&Branding> {
+        self.fields_of(&Entity::Cluster).branding.as_deref()
     }
 
     /// Returns a person's sign-up.
@@ -99,6 +108,12 @@ impl State {
         self.deposits_of(tenant, self.currency(self.cluster.tariff))
             .is_some_and(|micros| micros <= 0)
             && self.books.account(tenant).credit_limit_micros == Some(0)
+    }
+
+    /// Whether the tenant can change this limit itself. A stop is never backdated to such a limit, or lowering it would
+    /// erase the last seconds of each lease from the bill.
+    pub(super) fn is_self_imposed(&self, scope: &Scope) -> bool {
+        matches!(scope, Scope::OwnBudget | Scope::Member(_)) && self.cluster.level >= RELEASE_0_4
     }
 
     /// Counts the GPUs in a user's leases, including queued ones. Scans every live lease.

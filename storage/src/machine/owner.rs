@@ -1,6 +1,7 @@
 //! Ownership and sharing of resources within a tenant.
 #![doc(hidden)]
 
+use holdfast_proto::billing::ledger::Parent;
 use holdfast_proto::customer::member::{MembershipStatus, Resource, personal_secret, split_secret};
 use holdfast_proto::fields::{Entity, Fields};
 use holdfast_proto::id::{LeaseId, TenantId, TokenId};
@@ -90,6 +91,20 @@ impl State {
             .services_of(tenant)
             .find(|(_, service)| service.instances.contains_key(&id))?;
         Some(Entity::Service(tenant.clone(), name.name.clone()))
+    }
+
+    /// Returns [`Self::parent_resource`] as the ledger records it.
+    #[must_use]
+    pub fn billing_parent(&self, id: LeaseId) -> Option<Parent> {
+        match self.parent_resource(id)? {
+            Entity::Volume(workspace) => Some(Parent::Workspace(workspace.name)),
+            Entity::Service(_, name) => Some(Parent::Service(name)),
+            Entity::Lease(array) => Some(Parent::Array(
+                array,
+                self.array(array)?.template.requested.label.clone(),
+            )),
+            _ => None,
+        }
     }
 
     /// Whether a user's workloads are limited to what the user owns and what is shared.

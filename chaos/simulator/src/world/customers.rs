@@ -4,15 +4,17 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use holdfast_proto::billing::account::Budget;
 use holdfast_proto::billing::policy::Language;
 use holdfast_proto::command::{Command, Envelope};
 use holdfast_proto::customer::CustomerAction;
+use holdfast_proto::customer::branding::BrandingChange;
 use holdfast_proto::customer::mail::Contact;
 use holdfast_proto::customer::member::{MemberChange, Resource};
 use holdfast_proto::customer::payment::{Receipt, Reversal};
 use holdfast_proto::customer::sign_up::{Application, SignUpMode, Storefront};
 use holdfast_proto::fields::Fields;
-use holdfast_proto::id::{Digest, NodeId, TokenId};
+use holdfast_proto::id::{Digest, NodeId, TenantId, TokenId};
 use holdfast_proto::lease::Plan;
 use holdfast_proto::tenant::{AccessToken, Principal, Role};
 use holdfast_proto::time::Span;
@@ -127,9 +129,21 @@ fn next_command(state: &State, node: NodeId, rng: &mut Stream) -> Option<Envelop
             let lease = Resource::Lease(rng.pick(&leases)?.id());
             return by_operator(CustomerAction::Transfer(tenant, lease, user));
         }
+        10 => return by_operator(own_setting(tenant, rng)),
         _ => return as_member(state, node, user, rng),
     };
     Some(setup::of_node(node, action.into()))
+}
+
+/// Returns a change of the tenant's own budget, or of the storefront's headline.
+fn own_setting(tenant: TenantId, rng: &mut Stream) -> CustomerAction {
+    let (micros, stop) = (rng.below(MICROS), rng.chance(500));
+    if rng.chance(800) {
+        return CustomerAction::SetBudget(tenant, rng.chance(400).then_some(Budget { micros, stop }));
+    }
+    let mut change = BrandingChange::default();
+    change.headline = Some(micros.to_string());
+    CustomerAction::SetBranding(change)
 }
 
 /// Returns a command that signs a member in, or in which the member acts on a lease, possibly a colleague's.

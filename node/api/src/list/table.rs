@@ -107,6 +107,7 @@ pub(crate) static LISTS: LazyLock<Vec<List>> = LazyLock::new(|| {
         list("/v1/sign-ups", "sign_ups", &[Ascending("/created_ms"), Ascending("/person")], vec![
             status(Kind::any_of(&["pending", "approved", "rejected"])),
         ]),
+        list("/v1/contacts", "contacts", &[Ascending("/tenant"), Ascending("/user")], vec![tenant()]),
         list("/v1/tokens", "tokens", &[Descending("/created_ms"), Ascending("/id")], vec![
             filter("kind", Kind::any_of(&["access", "join"]), &["/kind"], "Filter by kind"),
             filter("role", Kind::Text, &["/role"], "Filter by role"),

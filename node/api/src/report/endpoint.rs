@@ -13,7 +13,7 @@ use serde::Deserialize;
 
 use super::invoice::html::POLICY;
 use super::ledger::{Ledger, Scope};
-use super::{Format, InvoiceRequest, json, render_invoice, sheet, sla, totals, usage};
+use super::{Format, InvoiceRequest, json, render_invoice, render_pdf, sheet, sla, totals, usage};
 use crate::auth::Caller;
 use crate::problem::Failure;
 use crate::read::{Reading, off_runtime};
@@ -56,7 +56,7 @@ fn account_scope(caller: &Caller, state: &State, tenant: Option<TenantId>) -> Re
 }
 
 fn respond(reading: &Reading, format: Format, name: &str, body: String) -> Response {
-    let (media, disposition, extension) = match format {
+    let kind = match format {
         Format::Json => ("application/json", "inline", "json"),
         Format::Table => ("text/plain; charset=utf-8", "inline", "txt"),
         Format::Html => ("text/html; charset=utf-8", "inline", "html"),
@@ -64,6 +64,15 @@ fn respond(reading: &Reading, format: Format, name: &str, body: String) -> Respo
         Format::Focus => ("text/csv; charset=utf-8", "attachment", "focus.csv"),
         Format::Hledger => ("text/plain; charset=utf-8", "attachment", "journal"),
     };
+    respond_as(reading, kind, name, body.into_bytes())
+}
+
+fn respond_as(
+    reading: &Reading,
+    (media, disposition, extension): (&str, &str, &str),
+    name: &str,
+    body: Vec<u8>,
+) -> Response {
     let disposition = format!(
         "{disposition}; filename*=UTF-8''{}.{extension}",
         segment(&name.replace('/', "-"))
@@ -88,6 +97,34 @@ enum ListFormat {
     Csv,
 }
 
+/// The formats of an invoice: those of [`Format`], which are text, and PDF.
+#[derive(Debug, Clone, Copy, Default, Deserialize)]
+#[serde(rename_all = "lowercase")]
+enum InvoiceFormat {
+    #[default]
+    Json,
+    Table,
+    Csv,
+    Html,
+    Focus,
+    Hledger,
+    Pdf,
+}
+
+impl InvoiceFormat {
+    fn as_text(self) -> Option<Format> {
+        match self {
+            Self::Json => Some(Format::Json),
+            Self::Table => Some(Format::Table),
+            Self::Csv => Some(Format::Csv),
+            Self::Html => Some(Format::Html),
+            Self::Focus => Some(Format::Focus),
+            Self::Hledger => Some(Format::Hledger),
+            Self::Pdf => None,
+        }
+    }
+}
+
 #[derive(Debug, Deserialize)]
 pub(crate) struct InvoiceQuery {
     tenant: Option<TenantId>,
@@ -95,7 +132,7 @@ pub(crate) struct InvoiceQuery {
     #[serde(default)]
     explain: bool,
     #[serde(default)]
-    format: Format,
+    format: InvoiceFormat,
 }
 
 /// Returns a tenant's invoice for a month. A closed month's never changes; the current month's is a draft.
@@ -104,10 +141,11 @@ pub(crate) struct InvoiceQuery {
         ("tenant" = Option<String>, Query, description = "Tenant (default: the token's)"),
         ("currency" = Option<String>, Query, description = "Selects one of several invoices of the month"),
         ("explain" = Option<bool>, Query, description = "Include each line's entries and events in `json` and `table`"),
-        ("format" = Option<String>, Query, description = "`json` (default), `table`, `csv`, `html`, `focus` or `hledger`"),
+        ("format" = Option<String>, Query, description = "`json` (default), `table`, `csv`, `html`, `pdf`, `focus` or `hledger`"),
         ("consistency" = Option<String>, Query, description = "`linearizable` (default) or `stale`")),
     responses((status = 200, description = "The invoice",
-        content((Invoice = "application/json"), (String = "text/plain"), (String = "text/csv"), (String = "text/html")))))]
+        content((Invoice = "application/json"), (String = "text/plain"), (String = "text/csv"), (String = "text/html"),
+            (String = "application/pdf")))))]
 pub(crate) async fn invoice(
     caller: Caller,
     reading: Reading,
@@ -129,9 +167,15 @@ pub(crate) async fn invoice(
         period,
         currency: query.currency,
         explain: query.explain,
-        format: query.format,
+        format: query.format.as_text().unwrap_or_default(),
     };
+    let is_pdf = query.format.as_text().is_none();
     off_runtime(move || {
+        if is_pdf {
+            let (number, file) = render_pdf(&reading.state, reading.now, &request)?;
+            let kind = ("application/pdf", "attachment", "pdf");
+            return Ok(respond_as(&reading, kind, &format!("invoice-{number}"), file));
+        }
         let (number, text) = render_invoice(&reading.state, reading.now, &request)?;
         Ok(respond(&reading, request.format, &format!("invoice-{number}"), text))
     })
@@ -199,7 +243,7 @@ pub(crate) struct UsageQuery {
         ("project" = Option<String>, Query, description = "Project (default: all that the token may see)"),
         ("month" = Option<String>, Query, description = "First month, such as 2027-01, `current` (default) or `last`"),
         ("through" = Option<String>, Query, description = "Last month (default: the first)"),
-        ("by" = Option<String>, Query, description = "Comma-separated groupings: month, tenant (default), project, model, plan, lease, user"),
+        ("by" = Option<String>, Query, description = "Comma-separated groupings: month, tenant (default), project, model, plan, lease, user, day, resource, name"),
         ("format" = Option<String>, Query, description = "`json` (default), `table` or `csv`"),
         ("consistency" = Option<String>, Query, description = "`linearizable` (default) or `stale`")),
     responses((status = 200, description = "The usage",

@@ -3,6 +3,7 @@
 pub(super) mod focus;
 pub(super) mod html;
 pub(super) mod journal;
+pub(super) mod pdf;
 pub(super) mod settings;
 pub(super) mod text;
 
@@ -65,7 +66,7 @@ impl Source {
         ledger.visit(month, &scope, |record| match record {
             Record::Entry(entry) => entries.push(entry),
             Record::Invoice(closed) => head = closed,
-            Record::Lease(_) | Record::Owner(_) => {}
+            Record::Lease(_) | Record::Owner(_) | Record::Parent(_) => {}
         })?;
         let used: BTreeSet<&str> = entries.iter().map(|entry| entry.item.currency.as_str()).collect();
         let earlier = books

@@ -38,6 +38,7 @@ impl Scope {
             Record::Lease(lease) => self.has(&lease.item),
             Record::Invoice(head) => self.has_tenant(&head.tenant),
             Record::Owner(owner) => self.has_tenant(&owner.tenant),
+            Record::Parent(parent) => self.has_tenant(&parent.tenant),
         }
     }
 }

@@ -21,7 +21,7 @@ use crate::problem::Failure;
 #[derive(Default)]
 struct Rows {
     rows: BTreeMap<(Month, LeaseId), SlaRow>,
-    credits: BTreeMap<(Month, LeaseId), i64>,
+    credits: BTreeMap<(Month, LeaseId, Kind), i64>,
     reservations: Vec<ReservationSla>,
     /// How many of `reservations` precede a clock rewind, which starts a new measurement.
     rewound: usize,
@@ -44,7 +44,7 @@ impl Rows {
         };
         match record {
             Record::Entry(entry) if matches!(entry.kind, Kind::SlaCredit | Kind::LostWorkCredit) => {
-                let credit = self.credits.entry((entry.month, lease)).or_default();
+                let credit = self.credits.entry((entry.month, lease, entry.kind)).or_default();
                 *credit = credit.saturating_sub(entry.amount_micros);
             }
             // Skip leases that ended while queued: they have no availability to report.
@@ -81,11 +81,16 @@ impl Rows {
         for row in &self.reservations {
             (all.covered.0, all.down.0) = (all.covered.0 + row.covered_ms, all.down.0 + row.down_ms);
         }
-        let rows = self.rows.into_iter().map(|(key, row)| {
+        let rows = self.rows.into_iter().map(|((month, lease), row)| {
             all.covered.0 = all.covered.0.saturating_add(row.covered_ms);
             all.down.0 = all.down.0.saturating_add(row.down_ms);
-            let credit_micros = self.credits.get(&key).copied().unwrap_or(0);
-            SlaRow { credit_micros, ..row }
+            let [sla, lost_work] = [Kind::SlaCredit, Kind::LostWorkCredit]
+                .map(|kind| self.credits.get(&(month, lease, kind)).copied().unwrap_or(0));
+            SlaRow {
+                credit_micros: sla.saturating_add(lost_work),
+                lost_work_micros: lost_work,
+                ..row
+            }
         });
         let mut leases: Vec<SlaRow> = rows.collect();
         leases.sort_by_key(|row| row.availability_ppm.unwrap_or(u32::MAX));
@@ -124,6 +129,7 @@ fn row(
         availability_ppm: measured(uptime),
         currency: item.currency,
         credit_micros: 0,
+        lost_work_micros: 0,
         pending_credit_ppm: 0,
     }
 }
@@ -207,22 +213,20 @@ pub(super) fn table(report: &SlaReport) -> String {
     let missed = |row: &&SlaRow| row.availability_ppm.is_some_and(|ppm| ppm < report.objective_ppm);
     let availability = |ppm: Option<u32>| ppm.map_or("not measured".to_owned(), |ppm| decimal(ppm, 4, 4) + " %");
     let rows = report.leases.iter().map(|row| {
-        let credit = match (row.credit_micros, row.pending_credit_ppm) {
+        let credit = match (row.credit_micros - row.lost_work_micros, row.pending_credit_ppm) {
             (0, 0) => "-".to_owned(),
             (0, ppm) => format!("{} pending", percent(ppm)),
             (micros, _) => display::amount(micros, &row.currency),
         };
         let (covered, down) = (Span(row.covered_ms).to_string(), Span(row.down_ms).to_string());
-        cells(
+        let outages = row.outages.to_string();
+        let mut cells = cells(
             row,
-            [
-                availability(row.availability_ppm),
-                covered,
-                down,
-                row.outages.to_string(),
-                credit,
-            ],
-        )
+            [availability(row.availability_ppm), covered, down, outages, credit],
+        );
+        let lost_work = (row.lost_work_micros != 0).then(|| display::amount(row.lost_work_micros, &row.currency));
+        cells.push(optional(lost_work));
+        cells
     });
     let rows = rows.chain(report.reservations.iter().map(|row| {
         let figures = [
@@ -233,7 +237,7 @@ pub(super) fn table(report: &SlaReport) -> String {
         reservation_cells(
             row,
             figures,
-            &[if row.down_ms > 0 { "downtime not billed" } else { "-" }],
+            &[if row.down_ms > 0 { "downtime not billed" } else { "-" }, ""],
         )
     }));
     let reservations_below = report
@@ -241,14 +245,22 @@ pub(super) fn table(report: &SlaReport) -> String {
         .iter()
         .filter(|row| row.availability_ppm < report.objective_ppm);
     let texts = ["lease", "name", "tenant", "month", "status"].map(Text);
-    let figures = ["availability", "measured", "downtime", "outages", "credit"].map(Number);
+    let figures = [
+        "availability",
+        "measured",
+        "downtime",
+        "outages",
+        "SLA credit",
+        "lost-work credit",
+    ]
+    .map(Number);
     format!(
         "Availability {}; {} of {} below the objective of {}\n\n{}",
         availability(report.availability_ppm),
         report.leases.iter().filter(missed).count() + reservations_below.count(),
         report.leases.len() + report.reservations.len(),
         percent(report.objective_ppm),
-        sheet::table(&[texts, figures].concat(), rows)
+        sheet::table(&[&texts[..], &figures[..]].concat(), rows)
     )
 }
 

@@ -440,3 +440,20 @@ async fn imported_records_make_one_bill_and_an_invoice_without_tax() {
     let next = rental.json("/v1/invoices/current?tenant=blue").await;
     assert!(past["closing_balance_micros"] == -1_230_000 && next["opening_balance_micros"] == -1_230_000);
 }
+
+#[tokio::test]
+async fn days_and_resources_add_up_to_the_month() {
+    let rental = Rental::start(|_| {}).await;
+    let first = rental.lease("blue", None, 1);
+    rental.advance(86_400);
+    let second = rental.lease("blue", None, 2);
+    let month = rental.next_month();
+    let report = rental.json("/v1/usage?tenant=blue&month=last&by=day,resource").await;
+    let rows = report["rows"].as_array().unwrap().iter();
+    assert_eq!(
+        Vec::from_iter(rows.map(|row| json!([row["group"], row["amount_micros"]]))),
+        [("01", first), ("02", second)].map(|(day, lease)| {
+            json!([{ "day": format!("{month}-{day}"), "resource": lease }, rental.charged(lease)])
+        })
+    );
+}

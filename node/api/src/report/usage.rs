@@ -4,11 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 
 use holdfast_client::wire::report::{UsageReport, UsageRow};
-use holdfast_proto::billing::ledger::{Entry, Item, Kind, Record, Subject};
+use holdfast_proto::billing::ledger::{Entry, Item, Kind, Parent, Record, Subject};
 use holdfast_proto::billing::money::{WHOLE_PPM, scale, signed};
 use holdfast_proto::billing::month::Month;
 use holdfast_storage::machine::billing::tally::Tally;
 
+use super::days::Days;
+use super::invoice::settings::InvoiceSettings;
 use super::ledger::{Ledger, Scope};
 use super::sheet;
 use super::sheet::Column::{self, Number, Text};
@@ -16,23 +18,51 @@ use super::words::{self, amount, hours, optional};
 use crate::auth::Caller;
 use crate::problem::Failure;
 
-/// A grouping's name, and the function that computes the group key from an entry and its owner.
-pub(super) type Grouping = (&'static str, fn(&Entry, Option<&str>) -> String);
+/// An entry, or one day's part of it, with what the ledger knows about its subject.
+pub(super) struct Charge<'a> {
+    entry: &'a Entry,
+    user: Option<&'a str>,
+    parent: Option<&'a Parent>,
+    day: &'a str,
+}
 
-const GROUPINGS: [Grouping; 7] = [
-    ("month", |entry, _| entry.month.to_string()),
-    ("tenant", |entry, _| entry.item.tenant.to_string()),
-    ("project", |entry, _| optional(entry.item.project.as_ref())),
-    ("model", |entry, _| words::models(&entry.item.models)),
-    ("plan", |entry, _| words::plan(entry.item.plan).to_owned()),
-    ("lease", |entry, _| match entry.item.subject {
-        _ if let Some(volume) = entry.item.volume() => volume.to_string(),
+/// A grouping's name, and the function that computes the group key.
+pub(super) type Grouping = (&'static str, fn(&Charge<'_>) -> String);
+
+const GROUPINGS: [Grouping; 10] = [
+    ("month", |charge| charge.entry.month.to_string()),
+    ("tenant", |charge| charge.entry.item.tenant.to_string()),
+    ("project", |charge| optional(charge.entry.item.project.as_ref())),
+    // A volume's item stores its kind in place of models.
+    ("model", |charge| match charge.entry.item.volume() {
+        Some(_) => String::new(),
+        None => words::models(&charge.entry.item.models),
+    }),
+    ("plan", |charge| words::plan(charge.entry.item.plan).to_owned()),
+    ("lease", |charge| subject(&charge.entry.item)),
+    ("user", |charge| charge.user.unwrap_or_default().to_owned()),
+    ("day", |charge| charge.day.to_owned()),
+    ("resource", |charge| match charge.parent {
+        Some(Parent::Workspace(name)) => format!("workspace {name}"),
+        Some(Parent::Service(name)) => format!("service {name}"),
+        Some(Parent::Array(array, _)) => array.to_string(),
+        _ => subject(&charge.entry.item),
+    }),
+    ("name", |charge| match charge.parent {
+        Some(Parent::Workspace(name) | Parent::Service(name)) => name.to_string(),
+        Some(Parent::Array(_, name)) => optional(name.as_ref()),
+        _ => optional(charge.entry.item.label.as_ref()),
+    }),
+];
+
+fn subject(item: &Item) -> String {
+    match item.subject {
+        _ if let Some(volume) = item.volume() => volume.to_string(),
         Subject::Lease(lease) => lease.to_string(),
         Subject::Reservation(reservation) => reservation.to_string(),
         Subject::Account => String::new(),
-    }),
-    ("user", |_, user| user.unwrap_or_default().to_owned()),
-];
+    }
+}
 
 /// Returns the names of all groupings with a separator between them.
 pub(crate) fn grouping_names(separator: &str) -> String {
@@ -126,27 +156,43 @@ pub(super) fn report(
     let books = &ledger.state.books;
     let billed = books.statements().map(|(month, ..)| month).chain([ledger.month]);
     let mut groups: BTreeMap<(Vec<String>, String), UsageRow> = BTreeMap::new();
+    let is_by = |wanted: &str| by.iter().any(|(name, _)| *name == wanted);
     for month in billed.filter(|month| months.contains(month)).collect::<BTreeSet<_>>() {
-        // The state forgets owners when a month closes, and the ledger records them after the month's entries.
-        let mut owners = BTreeMap::new();
-        if books.is_closed(month) && (member.is_some() || by.iter().any(|(name, _)| *name == "user")) {
-            ledger.visit(month, scope, |record| {
-                if let Record::Owner(owner) = record {
-                    owners.insert(owner.index, owner.user);
-                }
+        // The state forgets owners when a month closes and parents when a lease ends. The ledger records both after
+        // the entries that they apply to.
+        let (mut owners, mut parents) = (BTreeMap::new(), BTreeMap::new());
+        let needs_parents = is_by("resource") || is_by("name");
+        if needs_parents || (books.is_closed(month) && (member.is_some() || is_by("user"))) {
+            ledger.visit(month, scope, |record| match record {
+                Record::Owner(owner) if books.is_closed(month) => drop(owners.insert(owner.index, owner.user)),
+                Record::Parent(record) => drop(parents.insert(record.lease, record.parent)),
+                _ => {}
             })?;
         }
         let owner_of = |index| owners.get(&index).map(String::as_str).or(ledger.state.owner_of(index));
+        let days = is_by("day").then(|| Days::of(&InvoiceSettings::of(ledger.state, month)));
         net_lines(ledger, month, scope, |entry| {
             let user = entry.item.subject.index().and_then(owner_of);
             if member.is_some_and(|member| !member.acts_for(ledger.state, user)) {
                 return;
             }
-            let (values, usage) = (
-                by.iter().map(|(_, value)| value(&entry, user)).collect(),
-                usage_of(&entry),
-            );
-            add(groups.entry((values, entry.item.currency)).or_default(), &usage);
+            let lease = entry.item.lease().filter(|_| needs_parents);
+            let parent = lease.and_then(|id| parents.get(&id).cloned().or_else(|| ledger.state.billing_parent(id)));
+            let parts = match &days {
+                Some(days) => days.split(&entry, &usage_of(&entry)),
+                None => vec![("", usage_of(&entry))],
+            };
+            for (day, usage) in parts {
+                let (entry, parent) = (&entry, parent.as_ref());
+                let charge = Charge {
+                    entry,
+                    user,
+                    parent,
+                    day,
+                };
+                let values = by.iter().map(|(_, value)| value(&charge)).collect();
+                add(groups.entry((values, entry.item.currency.clone())).or_default(), &usage);
+            }
         })?;
     }
     let rows = groups.into_iter().map(|((values, currency), row)| UsageRow {

@@ -220,6 +220,7 @@ fn customer_rules() -> Vec<Rule> {
         ("BillingPolicy", "trial_credit_micros", range(0, CAP_MICROS_MAX)),
         ("Storefront", "sign_ups_per_hour", range(1, u32::MAX)),
         ("Storefront", "name", json!({ "pattern": r"^\s*[^\x00-\x1f\x7f-\x9f]{0,80}\s*$" })),
+        ("BrandingChange", "headline", json!({ "pattern": r"^\s*[^\x00-\x1f\x7f-\x9f]{0,120}\s*$" })),
         ("MailTestOrder", "to", json!({ "pattern": ".@." })),
         ("ContactOrder", "email", json!({ "pattern": ".@." })),
     ]

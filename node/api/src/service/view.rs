@@ -21,17 +21,19 @@ use crate::auth::Caller;
 use crate::cluster::currency_of;
 use crate::event::redact::{is_entitled, redact};
 use crate::read::Reading;
+use crate::storefront::address;
 
 /// Returns one gateway of each zone. This node's comes first, because the caller is known to reach it.
 /// Draining nodes come last, and only for a zone that has no other.
-pub(super) fn gateways(state: &State, own: NodeId) -> Vec<&str> {
+pub(super) fn gateways(state: &State, own: NodeId) -> Vec<String> {
     let mut nodes = Vec::from_iter(state.present_nodes().filter(|node| node.status == NodeStatus::Ready));
     let url_of = |node: NodeId| state.host_of(node).and_then(|host| host.gateway.as_deref());
     nodes.sort_by_key(|node| (node.spec.node != own, &node.spec.zone, node.joined));
     nodes.sort_by_key(|node| state.drains.contains_key(&node.spec.node));
     let (mut zones, mut urls) = (BTreeSet::new(), Vec::new());
     for node in nodes {
-        let url = url_of(node.spec.node).filter(|url| zones.insert(&node.spec.zone) && !urls.contains(url));
+        let url = url_of(node.spec.node).map(|url| address::of_gateway(state, node, url).unwrap_or(url.to_owned()));
+        let url = url.filter(|url| zones.insert(&node.spec.zone) && !urls.contains(url));
         urls.extend(url);
     }
     urls
@@ -43,14 +45,14 @@ pub(super) fn of(
     caller: &Caller,
     name: &ServiceName,
     service: &Service,
-    gateways: &[&str],
+    gateways: &[String],
 ) -> Option<ServiceView> {
     let (state, status) = (&*reading.state, &service.status);
     let mut template = state.template_of(service.current()?);
     if !is_entitled(caller, &name.tenant) {
         redact(&mut template.lease.workload);
     }
-    let url = |gateway: &&str| {
+    let url = |gateway: &String| {
         format!(
             "{gateway}/services/{}/{}",
             segment(name.tenant.as_str()),

@@ -30,7 +30,11 @@ pub(crate) async fn show(State(api): State<Api>, request: Request) -> Json<Publi
         settings.public_prices || caller.is_some(),
         settings.sign_up != SignUpMode::Off,
     );
+    let branding = super::branding::view(state);
     let mut page = PublicPage {
+        logo_url: branding.logo_url,
+        headline: branding.headline,
+        help_url: branding.help_url,
         name: settings.name,
         terms_url: settings.terms_url,
         support: settings.support,

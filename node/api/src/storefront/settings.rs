@@ -50,7 +50,7 @@ pub(super) fn parse(body: &Value) -> Result<Storefront, Failure> {
     Ok(settings)
 }
 
-fn invalid(field: &str, given: &str, allowed: &str) -> Failure {
+pub(super) fn invalid(field: &str, given: &str, allowed: &str) -> Failure {
     let (field, given, allowed) = (field.to_owned(), format!("{given:.100}"), allowed.to_owned());
     Failure::rejected(Rejection::OutOfRange { field, given, allowed }, None)
 }
@@ -60,7 +60,7 @@ fn non_empty(text: Option<&str>) -> Option<&str> {
 }
 
 /// Parses an HTTPS URL without credentials. Its scheme may be left out.
-fn https(text: &str) -> Option<Url> {
+pub(super) fn https(text: &str) -> Option<Url> {
     let scheme = if text.contains(":/") || text.starts_with('/') {
         ""
     } else {

@@ -1,6 +1,6 @@
 //! `holdfast invoice show`, `usage` and `sla`. The node renders each format, so the API returns the same bytes.
 
-use std::io::Write;
+use std::io::{IsTerminal, Write};
 
 use clap::{Args, ValueEnum};
 use holdfast_client::wire::problem::code;
@@ -21,6 +21,7 @@ enum InvoiceFormat {
     Json,
     Csv,
     Html,
+    Pdf,
     Focus,
     #[value(alias = "journal")]
     Hledger,
@@ -43,6 +44,9 @@ enum Grouping {
     Plan,
     Lease,
     User,
+    Day,
+    Resource,
+    Name,
 }
 
 /// Arguments of `holdfast invoice show`.
@@ -143,6 +147,10 @@ fn currency(text: &str) -> Result<String, &'static str> {
 pub(super) async fn invoice(args: InvoiceArgs, client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {
     if args.explain && !matches!(args.format, None | Some(InvoiceFormat::Table | InvoiceFormat::Json)) {
         return Err(CliError::Usage("--explain requires --format table or json".to_owned()));
+    }
+    if args.format == Some(InvoiceFormat::Pdf) && std::io::stdout().is_terminal() {
+        let advice = "a PDF cannot be printed to a terminal; redirect it, such as `> invoice.pdf`";
+        return Err(CliError::Usage(advice.to_owned()));
     }
     let query = [
         parameter("tenant", args.tenant),

@@ -1,18 +1,29 @@
 //! `holdfast storefront`: configures the public pages and the sign-up policy.
 
+use std::fs::File;
+use std::io::Read;
+use std::path::{Path, PathBuf};
+
+use base64::Engine;
+use base64::prelude::BASE64_STANDARD;
 use clap::{Args, Subcommand, ValueEnum};
-use holdfast_client::Client;
 use holdfast_client::wire::cluster::Applied;
 use holdfast_client::wire::pricing::PricingView;
+use holdfast_client::wire::problem::code;
 use holdfast_client::wire::session::SignInMethods;
+use holdfast_client::wire::storefront::BrandingView;
+use holdfast_client::{Client, ClientError};
+use holdfast_proto::customer::branding::{BrandingChange, LOGO_BYTES_MAX};
 use holdfast_proto::customer::sign_up::{SIGN_UPS_PER_HOUR, SignUpMode, Storefront};
 use reqwest::Method;
+use serde::Serialize;
 
 use super::error::CliError;
 use super::render;
 use super::terminal::Console;
 
 const PATH: &str = "/v1/storefront";
+const BRANDING_PATH: &str = "/v1/storefront/branding";
 
 /// Subcommands of `holdfast storefront`.
 #[derive(Debug, Subcommand)]
@@ -30,7 +41,16 @@ pub struct Changes {
     /// Your business's name, on pages and in email.
     #[arg(long)]
     name: Option<String>,
-    /// The console's public address, for links in email and the return from a payment.
+    /// Your logo: a PNG, JPEG, WebP or SVG file of at most 64 KiB.
+    #[arg(long, value_name = "FILE")]
+    logo: Option<PathBuf>,
+    /// The public page's headline.
+    #[arg(long, value_name = "TEXT")]
+    headline: Option<String>,
+    /// Address of your help pages.
+    #[arg(long, value_name = "URL")]
+    help_url: Option<String>,
+    /// The console's public address, for links, SSH commands and service URLs.
     #[arg(long)]
     url: Option<String>,
     /// Address of your terms of service.
@@ -74,9 +94,47 @@ fn switch(text: &str) -> Result<bool, &'static str> {
     }
 }
 
+/// Everything that `storefront show` prints.
+#[derive(Serialize)]
+struct Shown {
+    #[serde(flatten)]
+    settings: Storefront,
+    #[serde(flatten)]
+    branding: BrandingView,
+}
+
+fn value(text: String) -> Option<String> {
+    Some(text).filter(|text| !text.trim().eq_ignore_ascii_case("none"))
+}
+
+/// Returns a logo in Base64, or an empty text for `none`.
+fn read_logo(path: &Path) -> Result<String, CliError> {
+    if path.as_os_str().eq_ignore_ascii_case("none") {
+        return Ok(String::new());
+    }
+    let (mut bytes, limit) = (Vec::new(), LOGO_BYTES_MAX as u64 + 1);
+    let why = match File::open(path).and_then(|file| file.take(limit).read_to_end(&mut bytes)) {
+        Ok(0) => "it is empty".to_owned(),
+        Ok(1..=LOGO_BYTES_MAX) => return Ok(BASE64_STANDARD.encode(bytes)),
+        Ok(_) => format!("it is larger than {} KiB", LOGO_BYTES_MAX / 1024),
+        Err(error) => error.to_string(),
+    };
+    Err(CliError::Usage(format!(
+        "cannot use {} as the logo: {why}",
+        path.display()
+    )))
+}
+
 impl Changes {
+    fn branding(&self) -> Result<BrandingChange, CliError> {
+        let text = |given: &Option<String>| given.clone().map(|text| value(text).unwrap_or_default());
+        let mut change = BrandingChange::default();
+        (change.headline, change.help_url) = (text(&self.headline), text(&self.help_url));
+        change.logo = self.logo.as_deref().map(read_logo).transpose()?;
+        Ok(change)
+    }
+
     fn apply(self, settings: &mut Storefront) {
-        let value = |text: String| Some(text).filter(|text| !text.trim().eq_ignore_ascii_case("none"));
         if let Some(name) = self.name {
             settings.name = value(name).unwrap_or_default();
         }
@@ -105,12 +163,22 @@ impl StorefrontCommand {
     pub(super) async fn run(self, client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {
         let mut settings: Storefront = client.get(PATH).await?.body;
         if let Self::Set(changes) = self {
+            let branding = changes.branding()?;
+            if branding != BrandingChange::default() {
+                client.command::<Applied>(Method::PUT, BRANDING_PATH, &branding).await?;
+            }
             changes.apply(&mut settings);
             client.command::<Applied>(Method::PUT, PATH, &settings).await?;
             settings = client.get(PATH).await?.body;
         }
-        console.show(&settings, |_, settings| describe(settings))?;
-        if settings.sign_up != SignUpMode::Off {
+        let branding = match client.get::<BrandingView>(BRANDING_PATH).await {
+            // The node is of an earlier release.
+            Err(ClientError::Refused { problem }) if problem.code == code::NO_SUCH_PATH => BrandingView::default(),
+            other => other?.body,
+        };
+        let shown = Shown { settings, branding };
+        console.show(&shown, |_, shown| describe(shown))?;
+        if shown.settings.sign_up != SignUpMode::Off {
             warn(client, console).await;
         }
         Ok(())
@@ -128,13 +196,16 @@ async fn warn(client: &Client, console: &mut Console<'_>) {
     }
 }
 
-fn describe(settings: &Storefront) -> String {
+fn describe(Shown { settings, branding }: &Shown) -> String {
     let or = |text: &str, empty: &str| render::plain(if text.is_empty() { empty } else { text });
     let optional = |text: Option<&str>| or(text.unwrap_or_default(), "none");
     let state = |is_on: bool| if is_on { "on" } else { "off" }.to_owned();
     let per_hour = settings.sign_ups_per_hour.unwrap_or(SIGN_UPS_PER_HOUR);
     render::fields(&[
         ("name", or(&settings.name, "none")),
+        ("logo", optional(branding.logo_url.as_deref())),
+        ("headline", optional(branding.headline.as_deref())),
+        ("help", optional(branding.help_url.as_deref())),
         ("url", optional(settings.url.as_deref())),
         ("terms", optional(settings.terms_url.as_deref())),
         ("support", optional(settings.support.as_deref())),

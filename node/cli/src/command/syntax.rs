@@ -81,7 +81,7 @@ pub enum Command {
     /// Record payments and refunds, and set credit limits.
     #[command(subcommand)]
     Credit(account::credit::CreditCommand),
-    /// Show monthly budgets of tenants and projects; operators set them.
+    /// Show and set monthly budgets of tenants and projects.
     #[command(subcommand)]
     Budget(account::budget::BudgetCommand),
     /// List and set device prices.

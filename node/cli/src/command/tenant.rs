@@ -5,6 +5,7 @@ use holdfast_client::history::allowance;
 use holdfast_client::wire::account::{TenantStatusList, TenantWithStatus};
 use holdfast_client::wire::cluster::Applied;
 use holdfast_client::wire::options::{TenantOptions, TenantRequest};
+use holdfast_client::wire::storefront::ContactList;
 use holdfast_client::wire::token::{LimitsOrder, TenantOrder, TenantView};
 use holdfast_client::{Client, segment};
 use holdfast_proto::billing::account::Status;
@@ -43,6 +44,12 @@ pub enum TenantCommand {
     Limit(LimitArgs),
     /// List tenants.
     List,
+    /// Find a customer's tenants by email address or user name.
+    Find {
+        /// Any part of the address or name, in any case.
+        #[arg(value_name = "EMAIL")]
+        search: String,
+    },
     /// Change its status or billing address.
     #[command(flatten)]
     Account(AccountCommand),
@@ -171,6 +178,7 @@ pub async fn tenant(command: TenantCommand, client: &Client, console: &mut Conso
         }
         TenantCommand::Limit(args) => limit(args, client, console).await,
         TenantCommand::Account(command) => status::change(command, client, console).await,
+        TenantCommand::Find { search } => find(&search, client, console).await,
         TenantCommand::List => {
             let list: TenantStatusList = client.get("/v1/tenants").await?.body;
             let currency = amount::currency(client).await;
@@ -192,6 +200,27 @@ pub async fn tenant(command: TenantCommand, client: &Client, console: &mut Conso
             })
         }
     }
+}
+
+async fn find(search: &str, client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {
+    let list: ContactList = client
+        .get(&format!("/v1/contacts?search={}", segment(search)))
+        .await?
+        .body;
+    if list.contacts.is_empty() {
+        let search = render::plain(search);
+        return Err(CliError::NotTaken(format!(
+            "no tenant has a user or contact that matches `{search}`; see `holdfast sign-up list` for applications"
+        )));
+    }
+    console.show(&list, |console, list| {
+        let rows = list.contacts.iter().map(|contact| {
+            let [email, user] =
+                [&contact.email, &contact.user].map(|text| render::plain(text.as_deref().unwrap_or("")));
+            vec![contact.tenant.to_string(), email, user, contact.role.clone()]
+        });
+        render::table(console.width, &["tenant", "email", "user", "role"], rows)
+    })
 }
 
 async fn limit(args: LimitArgs, client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {

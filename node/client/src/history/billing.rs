@@ -87,6 +87,7 @@ fn describe_alert(alert: &Alert) -> String {
     let what = match &alert.scope {
         Scope::Funds => "its funds".to_owned(),
         Scope::Budget => "its budget".to_owned(),
+        Scope::OwnBudget => "its own budget".to_owned(),
         Scope::Member(user) => format!("the budget of {user}"),
         Scope::Project(project) => format!("the budget of project {project}"),
     };

@@ -75,6 +75,9 @@ pub struct SpendLimitView {
     /// The user of a member's budget.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub user: Option<String>,
+    /// The tenant's administrators have set this budget, and can change it.
+    #[serde(default, skip_serializing_if = "super::lease::is_default")]
+    pub own: bool,
 }
 
 /// A list of accounts.

@@ -395,8 +395,11 @@ pub struct SlaRow {
     pub availability_ppm: Option<u32>,
     /// ISO 4217 code.
     pub currency: String,
-    /// The credit that has been posted.
+    /// The credits that have been posted: for missed availability, and for lost work.
     pub credit_micros: i64,
+    /// The part of them that is for work lost in a failover.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub lost_work_micros: i64,
     /// The share of its fee that would be credited if it ended now, in parts per million.
     pub pending_credit_ppm: u32,
 }

@@ -34,6 +34,30 @@ pub struct PublicPage {
     pub models: Vec<PublicModel>,
     /// How to install the client; null unless this node's configuration says where it is.
     pub client: Option<ClientDownload>,
+    /// The path of the operator's logo, on the same origin.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub logo_url: Option<String>,
+    /// The public page's headline.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub headline: Option<String>,
+    /// The address of the operator's help pages.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub help_url: Option<String>,
+}
+
+/// The response of `/v1/storefront/branding`.
+#[derive(Debug, Clone, Default, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct BrandingView {
+    /// The path of the operator's logo, on the same origin.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub logo_url: Option<String>,
+    /// The public page's headline.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub headline: Option<String>,
+    /// The address of the operator's help pages.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub help_url: Option<String>,
 }
 
 /// The client of this node's release. The commands are the same in every shell.
@@ -103,6 +127,42 @@ pub struct SignUpView {
 pub struct SignUpList {
     /// Oldest first.
     pub sign_ups: Vec<SignUpView>,
+}
+
+/// Someone who can be reached about a tenant.
+#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct TenantContact {
+    /// The tenant.
+    pub tenant: Name,
+    /// The user; null for the address that an operator has set.
+    pub user: Option<String>,
+    /// Their verified address, or the one that an operator has set.
+    pub email: Option<String>,
+    /// `admin`, `member`, `invited`, `removed`, or `contact` for the address that an operator has set.
+    pub role: String,
+}
+
+impl TenantContact {
+    /// Returns a contact.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn new(tenant: &Name, user: Option<&str>, email: Option<&str>, role: &str) -> Self {
+        Self {
+            tenant: tenant.clone(),
+            user: user.map(str::to_owned),
+            email: email.map(str::to_owned),
+            role: role.to_owned(),
+        }
+    }
+}
+
+/// The response of `/v1/contacts`.
+#[derive(Debug, Clone, Default, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct ContactList {
+    /// Ordered by tenant and user.
+    pub contacts: Vec<TenantContact>,
 }
 
 /// The person who is signed in. It is empty for a token that names no person.

@@ -48,7 +48,7 @@ impl Gauge {
             && match &self.scope {
                 Scope::Project(own) => Some(own) == project,
                 Scope::Member(own) => Some(own.as_str()) == user,
-                Scope::Funds | Scope::Budget => true,
+                Scope::Funds | Scope::Budget | Scope::OwnBudget => true,
             }
     }
 
@@ -246,15 +246,9 @@ impl State {
             .credit_limit_micros
             .map(|limit| gauge(Scope::Funds, limit, exposure - settled, gross_rate, true))
             .map(|gauge| self.spendable(tenant, gauge, at));
-        let budget = account.budget.map(|budget| {
-            gauge(
-                Scope::Budget,
-                budget.micros,
-                spent + flow.reserved,
-                flow.rate,
-                budget.stop,
-            )
-        });
+        let budget = account
+            .budgets()
+            .map(|(scope, budget)| gauge(scope, budget.micros, spent + flow.reserved, flow.rate, budget.stop));
         let projects = account.projects.iter().map(|(project, budget)| {
             let posted = books
                 .project_spend

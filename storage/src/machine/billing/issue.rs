@@ -3,6 +3,7 @@
 use holdfast_proto::billing::month::Month;
 use holdfast_proto::billing::policy::{Policy, split_invoice_number};
 use holdfast_proto::id::TenantId;
+use holdfast_proto::version::RELEASE_0_4;
 
 use super::Books;
 
@@ -12,6 +13,20 @@ impl Books {
     pub fn invoice_number(&self, month: Month, tenant: &TenantId, currency: &str) -> Option<&str> {
         let number = self.numbers.get(&(month, tenant.clone(), currency.to_owned()));
         number.map(String::as_str)
+    }
+
+    /// Returns the cluster version at which a month closed, if that was 25 or later. It fixes the layout of the month's
+    /// invoices, whose bytes never change.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn closing_version(&self, month: Month) -> Option<u32> {
+        self.closing_versions.get(&month).copied()
+    }
+
+    pub(in crate::machine) fn record_closing_version(&mut self, month: Month, version: u32) {
+        if version >= RELEASE_0_4 {
+            self.closing_versions.insert(month, version);
+        }
     }
 
     /// Issues the open month's invoices under the tariff in force. An account with only payments gets no number.

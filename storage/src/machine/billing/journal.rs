@@ -243,6 +243,7 @@ impl Books {
                 Record::Lease(lease) => lease.month = segment.month,
                 Record::Invoice(head) => head.month = segment.month,
                 Record::Owner(owner) => owner.month = segment.month,
+                Record::Parent(parent) => parent.month = segment.month,
             }
         }
         // The invoices of a month that has reopened are void.

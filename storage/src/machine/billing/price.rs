@@ -197,7 +197,7 @@ impl State {
             Status::Active if free => None,
             Status::Active if exhausted(Scope::Funds) => Some(Cause::Funds),
             Status::Active => {
-                let over_budget = (account.budget.is_some_and(|budget| budget.stop) && exhausted(Scope::Budget))
+                let over_budget = account.budgets().any(|(scope, budget)| budget.stop && exhausted(scope))
                     || project_with_hard_budget.is_some_and(|project| exhausted(Scope::Project(project.clone())))
                     || user.is_some_and(|user| exhausted(Scope::Member(user.to_owned())));
                 over_budget.then_some(Cause::Budget)

@@ -79,6 +79,7 @@ impl Books {
             update(&mut self.statements, into, |sum| sum.add(totals));
         }
         truncate(&mut self.closings, month);
+        truncate(&mut self.closing_versions, month);
         truncate(&mut self.month_starts, month.next().next());
         self.follow_zone(to);
         self.move_records(month);

@@ -185,6 +185,11 @@ impl State {
         let paid_until = (prepaid > Span(0) && lease.expires.is_some()).then(|| now.plus(prepaid));
         let stops = gauges.filter_map(|gauge| {
             let at = exhausted_at(gauge, now)?;
+            let at = if self.is_self_imposed(&gauge.scope) {
+                at.max(now)
+            } else {
+                at
+            };
             Some((paid_until.map_or(at, |until| until.max(at)), cause(gauge)))
         });
         let horizon = now.plus(self.current_policy().stop_notice);

@@ -3,7 +3,7 @@
 //! `books` is the billing state, including the ledger, and `draft.level()` is the cluster version.
 
 use holdfast_proto::billing::account::{
-    AccountChange, BUDGETS_MAX, Cause, Movement, REFERENCE_BYTES_MAX, Status, Transaction,
+    AccountChange, BUDGETS_MAX, Budget, Cause, Movement, REFERENCE_BYTES_MAX, Status, Transaction,
 };
 use holdfast_proto::billing::ledger::{Entry, Item, Kind, Subject};
 use holdfast_proto::billing::money::{minor_unit, signed};
@@ -15,7 +15,7 @@ use holdfast_proto::limits::{CAP_MICROS_MAX, TEXT_BYTES_MAX};
 use holdfast_proto::rejection::Rejection;
 use holdfast_proto::tenant::Role;
 use holdfast_proto::time::{Span, Timestamp};
-use holdfast_proto::version::{ACCOUNTING, RESILIENCE};
+use holdfast_proto::version::{ACCOUNTING, RELEASE_0_4, RESILIENCE};
 
 use super::super::billing::RefundTarget;
 use super::super::billing::review::Step;
@@ -54,11 +54,7 @@ pub(super) fn set(draft: &mut Draft, tenant: &TenantId, change: &AccountChange) 
             account.credit_limit_micros = *limit;
         }
         AccountChange::Budget { project, budget } => {
-            validate::within(
-                "budget in micro-units",
-                budget.map_or(0, |budget| budget.micros),
-                0..=CAP_MICROS_MAX,
-            )?;
+            check_budget(*budget)?;
             project
                 .iter()
                 .try_for_each(|project| validate::name(draft.level(), "project", project))?;
@@ -84,6 +80,25 @@ pub(super) fn set(draft: &mut Draft, tenant: &TenantId, change: &AccountChange) 
     }
     if closes {
         close(draft, tenant);
+    }
+    review(draft, Some(tenant));
+    Ok(())
+}
+
+fn check_budget(budget: Option<Budget>) -> Result<(), Rejection> {
+    let micros = budget.map_or(0, |budget| budget.micros);
+    validate::within("budget in micro-units", micros, 0..=CAP_MICROS_MAX)
+}
+
+pub(super) fn set_own_budget(draft: &mut Draft, tenant: &TenantId, budget: Option<Budget>) -> Result<(), Rejection> {
+    validate::cluster_version(draft.level(), RELEASE_0_4, "a tenant's own budget")?;
+    draft.tenant(tenant)?;
+    check_budget(budget)?;
+    let mut account = Box::new((*draft.state().books.account(tenant)).clone());
+    if account.own_budget != budget {
+        account.own_budget = budget;
+        let tenant = tenant.clone();
+        draft.emit(Event::AccountSet { tenant, account });
     }
     review(draft, Some(tenant));
     Ok(())
@@ -312,7 +327,8 @@ fn stop(draft: &mut Draft, id: LeaseId, cause: Cause, at: Timestamp) {
     let (cut, mut line) = state.cut(&lease, at);
     if exhausted && at < draft.at() && draft.level() >= RESILIENCE {
         // `at` is too late if the burn rate includes leases that spend nothing further, having prepaid a minimum charge.
-        let funds = state.funds_of(&lease.requested.tenant, cut);
+        let mut funds = state.funds_of(&lease.requested.tenant, cut);
+        funds.gauges.retain(|gauge| !state.is_self_imposed(&gauge.scope));
         // Without a line the interval would stay open, so keep 1 ms. Other leases' lines absorb the rest of the excess.
         line = line.map(|line| state.within_limits(&lease, line, &funds, Span(1)));
     }

@@ -15,6 +15,7 @@ pub(super) fn decide(draft: &mut Draft, principal: &Principal, action: &Customer
     validate::cluster_version(draft.level(), SELF_SERVICE, "self-service")?;
     match action {
         CustomerAction::SetStorefront(settings) => sign_up::set_storefront(draft, settings)?,
+        CustomerAction::SetBranding(change) => sign_up::set_branding(draft, change)?,
         CustomerAction::SignUp(person, application, contact) => sign_up::apply(draft, person, application, contact)?,
         CustomerAction::Review(person, is_approved) => sign_up::review(draft, person, *is_approved)?,
         // A member's sign-in.
@@ -33,6 +34,7 @@ pub(super) fn decide(draft: &mut Draft, principal: &Principal, action: &Customer
         CustomerAction::SetAddress(tenant, address) => {
             account::set(draft, tenant, &AccountChange::Address(address.clone()))?
         }
+        CustomerAction::SetBudget(tenant, budget) => account::set_own_budget(draft, tenant, *budget)?,
         CustomerAction::SetContact(tenant, contact) => {
             draft.tenant(tenant)?;
             mail::check_contact(contact)?;

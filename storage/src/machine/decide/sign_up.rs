@@ -4,6 +4,7 @@ use holdfast_proto::billing::account::Account;
 use holdfast_proto::billing::ledger::{Entry, Item, Kind};
 use holdfast_proto::billing::money::signed;
 use holdfast_proto::customer::CustomerProblem;
+use holdfast_proto::customer::branding::{BrandingChange, LOGO_BYTES_MAX};
 use holdfast_proto::customer::mail::{Contact, MailTopic};
 use holdfast_proto::customer::member::{Membership, MembershipStatus};
 use holdfast_proto::customer::sign_up::{
@@ -15,6 +16,7 @@ use holdfast_proto::id::TenantId;
 use holdfast_proto::rejection::Rejection;
 use holdfast_proto::tenant::Quota;
 use holdfast_proto::time::Span;
+use holdfast_proto::version::RELEASE_0_4;
 
 use super::super::State;
 use super::super::draft::Draft;
@@ -30,16 +32,50 @@ pub(super) fn set_storefront(draft: &mut Draft, settings: &Storefront) -> Result
     for text in settings.domains.iter().chain(&settings.support) {
         validate::text("address", text)?;
     }
-    for url in settings.url.iter().chain(&settings.terms_url) {
-        validate::text("URL", url)?;
-        if !url.starts_with("https://") {
-            return Err(validate::out_of_range("URL", url, "an https:// address"));
-        }
-    }
+    settings
+        .url
+        .iter()
+        .chain(&settings.terms_url)
+        .try_for_each(|url| check_url(url))?;
     fields::change(draft, Entity::Cluster, |fields| {
         fields.storefront = Some(Box::new(settings.clone()))
     });
     Ok(())
+}
+
+pub(super) fn set_branding(draft: &mut Draft, change: &BrandingChange) -> Result<(), Rejection> {
+    validate::cluster_version(draft.level(), RELEASE_0_4, "branding")?;
+    let mut branding = draft.state().branding().cloned().unwrap_or_default();
+    if let Some(headline) = &change.headline {
+        validate::text("headline", headline)?;
+        branding.headline.clone_from(headline);
+    }
+    if let Some(url) = &change.help_url {
+        if !url.is_empty() {
+            check_url(url)?;
+        }
+        branding.help_url.clone_from(url);
+    }
+    if let Some(logo) = &change.logo {
+        validate::within(
+            "bytes of the logo in Base64",
+            logo.len(),
+            0..=LOGO_BYTES_MAX.div_ceil(3) * 4,
+        )?;
+        branding.logo.clone_from(logo);
+    }
+    fields::change(draft, Entity::Cluster, |fields| {
+        fields.branding = Some(Box::new(branding))
+    });
+    Ok(())
+}
+
+fn check_url(url: &str) -> Result<(), Rejection> {
+    validate::text("URL", url)?;
+    match url.starts_with("https://") {
+        true => Ok(()),
+        false => Err(validate::out_of_range("URL", url, "an https:// address")),
+    }
 }
 
 pub(super) fn apply(

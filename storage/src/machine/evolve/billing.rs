@@ -190,6 +190,7 @@ impl State {
             bill: Some(final_bill(lease, reason, at)),
         };
         self.books.post(Record::Lease(record));
+        super::owner::record_parent(self, id, month);
         self.books.tabs.remove(&id);
     }
 
@@ -388,6 +389,7 @@ fn account_set(state: &mut State, tenant: &TenantId, account: &Account) {
     let is_limit = |scope: &Scope| match scope {
         Scope::Funds => account.credit_limit_micros.is_some(),
         Scope::Budget => account.budget.is_some(),
+        Scope::OwnBudget => account.own_budget.is_some(),
         Scope::Project(project) => account.projects.contains_key(project),
         Scope::Member(user) => account.members.contains_key(user),
     };
@@ -445,6 +447,7 @@ fn month_closed(state: &mut State, month: Month, next: Month, at: Timestamp) {
         books.post(record);
     }
     books.issue(month, state.cluster.tariff, &policy);
+    books.record_closing_version(month, state.cluster.level);
     books.seal();
     // A late close may be caused by a wrong clock, and a rewind needs the records. Expire them at the next close
     // instead.

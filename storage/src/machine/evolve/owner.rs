@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use holdfast_proto::billing::ledger::{OwnerRecord, Record};
+use holdfast_proto::billing::ledger::{OwnerRecord, ParentRecord, Record};
 use holdfast_proto::billing::month::Month;
 use holdfast_proto::fields::{Entity, FieldsSet};
 use holdfast_proto::id::{LeaseId, ReservationId, TenantId};
@@ -86,8 +86,27 @@ pub(super) fn count_devices(state: &mut State, lease: LeaseId, before: u32, now:
     }
 }
 
-/// Records a closing month's owners in the ledger, and drops those that can have no further charge.
+/// Records in the ledger which workspace, service or array a lease has run for, because the state forgets ended leases.
+pub(super) fn record_parent(state: &mut State, lease: LeaseId, month: Month) {
+    let started = state.leases.get(&lease).filter(|lease| lease.expires.is_some());
+    if state.cluster.level >= RELEASE_0_4
+        && let Some(tenant) = started.map(|lease| lease.requested.tenant.clone())
+        && let Some(parent) = state.billing_parent(lease)
+    {
+        state.books.post(Record::Parent(ParentRecord {
+            tenant,
+            month,
+            lease,
+            parent,
+        }));
+    }
+}
+
+/// Records a closing month's parents and owners in the ledger, and drops the owners that can have no further charge.
 pub(super) fn close_month(state: &mut State, month: Month) {
+    for lease in Vec::from_iter(state.live_leases().map(|lease| lease.id())) {
+        record_parent(state, lease, month);
+    }
     for (&index, owner) in &state.books.owners.clone() {
         if let Some(user) = owner.user.clone() {
             let tenant = owner.tenant.clone();

@@ -31,6 +31,8 @@ pub(super) fn command(world: &World, words: &Words) -> Result<Command, String> {
         "role": or("role", "member"), "tenant": tenant, "note": "", "expires": world.now_ms + 86_400_000 });
     let action = match verb.as_str() {
         "storefront" => json!({ "set-storefront": value }),
+        "branding" => json!({ "set-branding": value }),
+        "budget" => json!({ "set-budget": [tenant, (subject == "on").then_some(value)] }),
         "sign-up" => json!({ "sign-up": [subject, { "tenant": tenant, "status": "approved", "created": 0,
             "identities": [words.opt("identity").unwrap_or(subject)] }, contact] }),
         "approve" | "reject" => json!({ "review": [subject, verb == "approve"] }),

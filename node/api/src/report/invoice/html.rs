@@ -31,14 +31,14 @@ fn party(role: &str, address: &str) -> String {
     }
 }
 
-fn row(tag: &str, cells: impl IntoIterator<Item = impl AsRef<str>>) -> String {
-    let cells = cells.into_iter().zip(COLUMNS).map(|(cell, column)| {
-        let class = if matches!(column, Column::Number(_)) {
+fn row(tag: &str, shown: &[usize], cells: &[impl AsRef<str>]) -> String {
+    let cells = shown.iter().map(|at| {
+        let class = if matches!(COLUMNS[*at], Column::Number(_)) {
             " class=\"n\""
         } else {
             ""
         };
-        format!("<{tag}{class}>{}</{tag}>", escape(cell.as_ref()))
+        format!("<{tag}{class}>{}</{tag}>", escape(cells[*at].as_ref()))
     });
     format!("<tr>{}</tr>\n", cells.collect::<String>())
 }
@@ -60,25 +60,21 @@ pub(in crate::report) fn page(invoice: &Invoice, settings: &InvoiceSettings) -> 
         escape(&invoice.number),
         &invoice.currency,
     );
-    let [seller, buyer] = text::parties(invoice, settings);
-    let fact = |name, value: &str| format!("\n{} {value}", settings.translate(name));
-    let mut period = text::period(invoice, settings) + &fact("Tenant", invoice.tenant.as_str());
-    period.extend(invoice.is_final.then(|| fact("Issued", &settings.day(settings.end_ms))));
-    period.extend(invoice.due.as_ref().map(|due| fact("Due", &due.date)));
-    let parties = [("From", seller), ("Bill to", buyer), ("Period", period)];
-    let parties = parties
-        .map(|(role, lines)| party(settings.translate(role), &lines))
+    let parties = text::blocks(invoice, settings)
+        .map(|(role, lines)| party(role, &lines))
         .concat();
+    let shown = text::shown_columns(invoice, settings);
     let paid = optional(text::paid_mark(invoice, settings).map(|mark| format!("<mark>{mark}</mark> ")));
     let paid_style = if paid.is_empty() { "" } else { PAID_STYLE };
-    let (language, language_style) = if settings.is_chinese() {
-        ("zh-CN", CHINESE_STYLE)
-    } else {
-        ("en", "")
+    let (language, language_style) = match settings.is_chinese() {
+        // Without a project, the second column is the description, which must wrap.
+        true if shown.len() < COLUMNS.len() => ("zh-CN", CHINESE_STYLE.replace("-n+2", "1")),
+        true => ("zh-CN", CHINESE_STYLE.to_owned()),
+        false => ("en", String::new()),
     };
     let account_title = settings.translate("Account");
-    let head = row("th", COLUMNS.map(|column| settings.translate(column.title())));
-    let lines = text::cells(invoice, settings).map(|cells| row("td", cells));
+    let head = row("th", &shown, &COLUMNS.map(|column| settings.translate(column.title())));
+    let lines = text::cells(invoice, settings).map(|cells| row("td", &shown, &cells));
     let mut lines: String = lines.collect();
     if settings.policy.gpu_hours || !invoice.taxes.is_empty() {
         // These descriptions are long enough to wrap.

@@ -35,6 +35,7 @@ const CHINESE: &[(&str, &str)] = &[
     ("Paid from the balance", "已付金额"), ("Amount due", "应付金额"),
     ("Account", "账户"), ("Opening balance", "期初余额"), ("This invoice", "本期账单"), ("This credit note", "本期贷项"),
     ("Closing balance", "期末余额"), ("Closing balance (owed)", "期末余额（欠款）"),
+    ("Page {} of {}", "第 {} 页，共 {} 页"),
     ("Prices include tax.", "单价和金额均为含税价。"),
     ("This draft is as of {} and can still change.", "本账单统计至 {}，出账前仍可能变动。"),
     ("Other currencies have separate invoices for this month: {}.", "本月其他币种另有账单：{}。"),
@@ -44,8 +45,11 @@ const CHINESE: &[(&str, &str)] = &[
 pub(in crate::report) struct InvoiceSettings {
     /// The policy in force when the month closed; the default for months that closed before these settings existed.
     pub(in crate::report) policy: Policy,
-    pub(super) start_ms: u64,
-    pub(super) end_ms: u64,
+    pub(in crate::report) start_ms: u64,
+    pub(in crate::report) end_ms: u64,
+    /// Printed invoices omit empty lines and columns, and use customers' words. Months that closed before cluster
+    /// version 25 keep the layout in which they were issued.
+    pub(in crate::report) is_concise: bool,
 }
 
 impl InvoiceSettings {
@@ -55,6 +59,7 @@ impl InvoiceSettings {
             policy: state.invoice_policy(month).cloned().unwrap_or_default(),
             start_ms: state.books.month_start(month).0,
             end_ms: state.books.month_end(month).0,
+            is_concise: state.books.month() == Some(month) || state.books.closing_version(month).is_some(),
         }
     }
 

@@ -82,7 +82,7 @@ fn source() -> Source {
         as_of_ms: None,
         is_open: false,
         is_rebuilt: false,
-        settings: InvoiceSettings { policy: Policy::default(), start_ms: MONTH.start().0, end_ms: MONTH.end().0 },
+        settings: InvoiceSettings { policy: Policy::default(), start_ms: MONTH.start().0, end_ms: MONTH.end().0, is_concise: false },
         rates: Vec::new(),
         numbers: BTreeMap::new(),
     }
@@ -188,4 +188,25 @@ fn html_page_escapes_markup() {
             .any(|markup| page.contains(markup))
     );
     assert!(page.contains("<td>Total</td><td class=\"n\">512.20 USD</td>"));
+}
+
+#[test]
+fn a_concise_invoice_omits_empty_lines_and_columns_except_in_csv() {
+    let mut source = source();
+    source.entries.iter_mut().for_each(|entry| entry.item.project = None);
+    let invoice = source.invoice(false);
+    let render = |settings: &InvoiceSettings| [text::table, html::page, text::csv].map(|to| to(&invoice, settings));
+    let [old_table, old_page, old_csv] = render(&source.settings);
+    assert!(old_table.contains("lease-50") && old_page.contains("lease-50") && old_page.contains("Project"));
+    source.settings.is_concise = true;
+    let [table, page, csv] = render(&source.settings);
+    for text in [&table, &page] {
+        assert!(text.contains("8 × H100") && text.contains("512.20"), "{text}");
+        assert!(
+            !["lease-50", "Project", "Tenant"].iter().any(|word| text.contains(word)),
+            "{text}"
+        );
+    }
+    assert_eq!(csv, old_csv);
+    assert!(text::table(&source.invoice(true), &source.settings).contains("4 × H100, reserved"));
 }

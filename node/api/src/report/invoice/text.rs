@@ -4,6 +4,7 @@ use holdfast_base::text::plain;
 use holdfast_client::wire::report::{Invoice, InvoiceLine, InvoiceTax};
 use holdfast_proto::billing::ledger::Kind;
 use holdfast_proto::billing::money::{WHOLE_PPM, scale};
+use holdfast_proto::device::ModelName;
 use unicode_width::UnicodeWidthStr;
 
 use super::month_from;
@@ -27,7 +28,18 @@ pub(super) fn subject(line: &InvoiceLine) -> String {
     optional(line.lease) + &optional(line.reservation) + &optional(line.volume)
 }
 
+/// Writes GPU models as people do, such as `RTX 4090` for `rtx4090`.
+fn model_titles(models: &[ModelName]) -> String {
+    let upper = words::models(models).to_uppercase().replace(['-', '_'], " ");
+    let spaced = upper.replace("RTX", "RTX ").replace("GTX", "GTX ");
+    Vec::from_iter(spaced.split_whitespace()).join(" ")
+}
+
 pub(super) fn description(line: &InvoiceLine, invoice: &Invoice, settings: &InvoiceSettings) -> String {
+    describe(line, &words::models(&line.models), invoice, settings)
+}
+
+fn describe(line: &InvoiceLine, models: &str, invoice: &Invoice, settings: &InvoiceSettings) -> String {
     let text = match line.kind {
         Kind::Storage if let Some(kind) = line.volume => settings.translate(words::storage_title(kind)).to_owned(),
         Kind::Refund if line.lease.is_none() => {
@@ -37,8 +49,10 @@ pub(super) fn description(line: &InvoiceLine, invoice: &Invoice, settings: &Invo
     };
     let mut parts = vec![annotated(&text, &line.reference, &line.note)];
     if matches!(line.kind, Kind::Gpu | Kind::Reservation) {
-        let models = Some(words::models(&line.models)).filter(|models| !models.is_empty());
-        let (count, models) = (decimal(line.gpu_milli, 3, 0), models.as_deref().unwrap_or("GPU"));
+        let (count, models) = (
+            decimal(line.gpu_milli, 3, 0),
+            if models.is_empty() { "GPU" } else { models },
+        );
         parts.extend((line.gpu_milli > 0).then(|| format!("{count} × {models}")));
         if line.kind == Kind::Gpu {
             parts.push(settings.translate(words::plan(line.plan)).to_owned());
@@ -84,10 +98,36 @@ fn measure(line: &InvoiceLine, currency: &str) -> Option<[String; 3]> {
     ])
 }
 
-/// Returns the cells of each printed line. Included tax is left to the totals.
+/// Returns the printed lines. Included tax is left to the totals, and an explanation needs every line.
+fn printed<'a>(invoice: &'a Invoice, settings: &InvoiceSettings) -> impl Iterator<Item = &'a InvoiceLine> + use<'a> {
+    let is_concise = settings.is_concise;
+    let is_empty = move |line: &InvoiceLine| is_concise && line.rounded_micros == 0 && line.entries.is_empty();
+    let lines = invoice.lines.iter();
+    lines.filter(move |line| line.kind != Kind::IncludedTax && !is_empty(line))
+}
+
+/// Returns the indexes of the [`COLUMNS`] that a page shows.
+pub(super) fn shown_columns(invoice: &Invoice, settings: &InvoiceSettings) -> Vec<usize> {
+    let has_projects = !settings.is_concise || printed(invoice, settings).any(|line| line.project.is_some());
+    let all = 0..COLUMNS.len();
+    all.filter(|at| has_projects || COLUMNS[*at].title() != "Project")
+        .collect()
+}
+
+/// Returns the role and the lines of each block at the top of a page: the parties, and the dates.
+pub(super) fn blocks(invoice: &Invoice, settings: &InvoiceSettings) -> [(&'static str, String); 3] {
+    let [seller, buyer] = parties(invoice, settings);
+    let fact = |name: &str, value: &str| format!("\n{} {value}", settings.translate(name));
+    let tenant = if settings.is_concise { "Account" } else { "Tenant" };
+    let mut dates = period(invoice, settings) + &fact(tenant, invoice.tenant.as_str());
+    dates.extend(invoice.is_final.then(|| fact("Issued", &settings.day(settings.end_ms))));
+    dates.extend(invoice.due.as_ref().map(|due| fact("Due", &due.date)));
+    [("From", seller), ("Bill to", buyer), ("Period", dates)].map(|(role, lines)| (settings.translate(role), lines))
+}
+
+/// Returns the cells of each printed line.
 pub(super) fn cells(invoice: &Invoice, settings: &InvoiceSettings) -> impl Iterator<Item = Vec<String>> {
-    let printed = invoice.lines.iter().filter(|line| line.kind != Kind::IncludedTax);
-    printed.map(|line| {
+    printed(invoice, settings).map(|line| {
         let metered = measure(line, &invoice.currency).map(|[quantity, unit, rate]| {
             let unit = settings.translate(&unit);
             [format!("{quantity} {unit}"), format!("{rate}/{unit}")]
@@ -97,7 +137,10 @@ pub(super) fn cells(invoice: &Invoice, settings: &InvoiceSettings) -> impl Itera
         vec![
             subject(line) + &label,
             optional(line.project.as_ref()),
-            description(line, invoice, settings),
+            match settings.is_concise {
+                true => describe(line, &model_titles(&line.models), invoice, settings),
+                false => description(line, invoice, settings),
+            },
             quantity,
             rate,
             amount(line.rounded_micros, &invoice.currency),
@@ -208,7 +251,7 @@ pub(super) fn heading(invoice: &Invoice, settings: &InvoiceSettings) -> &'static
     })
 }
 
-pub(super) fn period(invoice: &Invoice, settings: &InvoiceSettings) -> String {
+fn period(invoice: &Invoice, settings: &InvoiceSettings) -> String {
     let zone = Some(&*invoice.time_zone)
         .filter(|zone| !zone.is_empty())
         .unwrap_or("UTC");
@@ -223,7 +266,7 @@ pub(super) fn period(invoice: &Invoice, settings: &InvoiceSettings) -> String {
 }
 
 /// Returns the seller's and the buyer's address, each with any tax ID. The buyer defaults to the tenant's name.
-pub(super) fn parties(invoice: &Invoice, settings: &InvoiceSettings) -> [String; 2] {
+fn parties(invoice: &Invoice, settings: &InvoiceSettings) -> [String; 2] {
     let buyer = match invoice.buyer.as_str() {
         "" => invoice.tenant.as_str(),
         address => address,

@@ -127,6 +127,7 @@ fn name(limit: &SpendLimitView, currency: &str) -> String {
         (SpendLimitKind::Funds, _) if limit.limit_micros == 0 => "prepaid".to_owned(),
         (SpendLimitKind::Funds, _) => format!("credit limit of {amount}"),
         (SpendLimitKind::Budget, _) if let Some(user) = &limit.user => format!("budget of {amount} for {user}"),
+        (SpendLimitKind::Budget, None) if limit.own => format!("own budget of {amount}"),
         (SpendLimitKind::Budget, None) => format!("budget of {amount}"),
         (SpendLimitKind::Budget, Some(project)) => format!("budget of {amount} for {project}"),
     }
