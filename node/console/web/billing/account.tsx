@@ -4,10 +4,11 @@ import { api, body, type Schemas } from "../api/client";
 import type { LiveEvent } from "../api/live";
 import { type Query, useQuery } from "../api/query";
 import { duration, money, number, rate } from "../format";
+import { seesAllTenants } from "../session";
 import { t, word } from "../text";
 import { Badge, Facts, type Tone } from "../ui/layout";
 import { Table } from "../ui/table";
-import { Amounts, Balance, Bar } from "./parts";
+import { Amounts, Balance, Bar, modelTitle } from "./parts";
 
 export type Account = Schemas["AccountView"];
 export type Tenant = Schemas["TenantView"];
@@ -70,7 +71,7 @@ export function AccountFigures({ account }: { account: Account }): JSX.Element {
           {t(status === "closed" ? "This account is closed." : "This account is suspended. It cannot run workloads.")}
         </p>
       )}
-      {blocked && <p class="banner">{t("Funds or a budget have run out. New leases are rejected.")}</p>}
+      {blocked && <p class="banner">{t("Funds or a budget have run out. No job, workspace or service can start.")}</p>}
       <Amounts
         items={[
           [t("Balance"), <Balance key="balance" micros={account.balance_micros} currency={currency} />],
@@ -78,7 +79,7 @@ export function AccountFigures({ account }: { account: Account }): JSX.Element {
             t("Balance in {currency}", { currency }),
             <Balance key={currency} micros={micros} currency={currency} />,
           ]),
-          [t("Month before tax"), money(account.billed_micros ?? account.spent_micros, currency)],
+          [t("Spent this month"), money(account.billed_micros ?? account.spent_micros, currency)],
           [t("Hourly rate"), rate(account.micros_per_hour, currency)],
           [t("Time remaining"), blocked ? t("Nothing left") : runway(account)],
         ]}
@@ -87,10 +88,12 @@ export function AccountFigures({ account }: { account: Account }): JSX.Element {
   );
 }
 
-export function limitName({ kind, project, user, limit_micros }: Limit): string {
+export function limitName({ kind, project, user, own, limit_micros }: Limit): string {
+  if (own) return t(seesAllTenants() ? "Customer’s own monthly budget" : "Your monthly budget");
   if (user) return t("Monthly budget of {user}", { user });
   if (kind === "funds") return t(limit_micros ? "Credit limit" : "Prepaid");
-  return project ? t("Monthly budget of {project}", { project }) : t("Monthly budget");
+  if (project) return t("Monthly budget of {project}", { project });
+  return t(seesAllTenants() ? "Monthly budget" : "Monthly budget from the operator");
 }
 
 export function Limits({
@@ -107,7 +110,7 @@ export function Limits({
     <Table
       label={t("Credit limit and budgets")}
       rows={limits}
-      rowKey={(limit) => `${limit.kind}/${limit.project ?? ""}/${limit.user ?? ""}`}
+      rowKey={(limit) => `${limit.kind}/${limit.project ?? ""}/${limit.user ?? ""}/${limit.own}`}
       empty={t("No credit limit or budget. Workloads are never stopped for lack of funds.")}
       columns={[
         {
@@ -169,8 +172,8 @@ export function Quotas({ customer: { tenant, account } }: { customer: Customer }
     <Facts
       list
       items={[
-        [t("GPUs held"), gpusHeld(tenant)],
-        ...(tenant.models ?? []).map((limit): [string, string] => [limit.model, gpusHeld(limit)]),
+        [t("GPUs in use or queued"), gpusHeld(tenant)],
+        ...(tenant.models ?? []).map((limit): [string, string] => [modelTitle(limit.model), gpusHeld(limit)]),
         typeof most === "number" && [
           t("Hourly limit"),
           outOf(rate(tenant.micros_per_hour ?? 0, account.currency), rate(most, account.currency)),

@@ -19,8 +19,8 @@ function measured(ppm: number | null | undefined, objective: number): JSX.Elemen
   return ppm == null ? <span>–</span> : <span class={ppm < objective ? "owed" : ""}>{percent(ppm)}</span>;
 }
 
-function credit({ credit_micros, pending_credit_ppm, currency }: Schemas["SlaRow"]): string {
-  if (credit_micros) return money(credit_micros, currency);
+function credit({ credit_micros, lost_work_micros = 0, pending_credit_ppm, currency }: Schemas["SlaRow"]): string {
+  if (credit_micros !== lost_work_micros) return money(credit_micros - lost_work_micros, currency);
   return pending_credit_ppm ? t("{percent} pending", { percent: percent(pending_credit_ppm) }) : "–";
 }
 
@@ -44,26 +44,31 @@ function Report({ report, filters }: { report: Schemas["SlaReport"]; filters: un
         ]}
       />
       {reservations.length > 0 && (
-        <Card title={t("Reservations")}>
+        <Card title={t("Commitments")}>
           <PagedTable<Schemas["ReservationSla"]>
             {...shared}
-            label={t("Availability of reservations")}
+            label={t("Availability of commitments")}
             rows={reservations}
             rowKey={(row) => row.reservation}
-            columns={[{ title: t("Reservation"), cell: (row) => <Subject id={row.reservation} /> }, ...figures]}
+            columns={[{ title: t("ID"), cell: (row) => <Subject id={row.reservation} /> }, ...figures]}
           />
         </Card>
       )}
-      <Card title={t("Leases")}>
+      <Card title={t("Jobs, workspaces and services")}>
         <PagedTable<Schemas["SlaRow"]>
           {...shared}
-          label={t("Availability of leases")}
+          label={t("Availability of workloads")}
           rows={leases}
           rowKey={(row) => row.lease}
           columns={[
-            { title: t("Lease"), cell: (row) => <Subject id={row.lease} /> },
+            { title: t("ID"), cell: (row) => <Subject id={row.lease} /> },
             ...figures,
             { title: t("SLA credit"), numeric: true, cell: credit },
+            leases.some((row) => row.lost_work_micros) && {
+              title: t("Lost-work credit"),
+              numeric: true,
+              cell: ({ lost_work_micros, currency }) => (lost_work_micros ? money(lost_work_micros, currency) : "–"),
+            },
           ]}
         />
       </Card>
@@ -77,7 +82,7 @@ export function Availability(): JSX.Element {
   return (
     <Page
       title={t("Availability")}
-      subtitle={t("Time lost to faults of the platform. A reservation is not billed for it.")}
+      subtitle={t("Time lost to faults of the platform. A commitment is not billed for it.")}
       actions={
         <a class="button" download href={apiLink("/v1/sla", { ...query, format: "csv" })}>
           {t("Download CSV")}

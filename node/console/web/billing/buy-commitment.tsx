@@ -15,7 +15,7 @@ import { DialogButton, Field, PLAIN } from "../ui/form";
 import { Facts } from "../ui/layout";
 import { Loaded } from "../ui/states";
 import { chosenTenant, type Values } from "./inputs";
-import { percent } from "./parts";
+import { modelTitle, percent } from "./parts";
 
 /** The generated type is `unknown`, because the schema has alternatives. */
 interface CommitmentRequest {
@@ -91,13 +91,14 @@ function Inputs({ models, terms, quoteRef }: Props & { quoteRef: { current?: Quo
   });
   return (
     <>
+      <p class="muted">{t("Your workspaces, jobs and services on this GPU model use the commitment automatically.")}</p>
       <TenantField value={draft.tenant} none={t("Default")} change={(tenant) => setDraft({ ...draft, tenant })} />
       <div class="launch-fields">
         <Field label={t("GPU model")}>
           <select {...bind("model")}>
             {models.map((model) => (
               <option key={model} value={model}>
-                {model.toUpperCase()}
+                {modelTitle(model)}
               </option>
             ))}
           </select>

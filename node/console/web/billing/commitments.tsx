@@ -14,6 +14,7 @@ import { Empty, Loaded } from "../ui/states";
 import { Pager, usePaging } from "../ui/table";
 import { BuyCommitment } from "./buy-commitment";
 import { chosenTenant, TenantChoice, type Values } from "./inputs";
+import { modelTitle } from "./parts";
 
 const PAGE_SIZE = 12;
 
@@ -58,7 +59,7 @@ function Cancel(props: Props): JSX.Element {
   };
   return (
     <DialogButton label={t("End early")} title={label ?? id} look="small danger" submit={submit}>
-      <p>{t("This frees its GPUs and cannot be undone. Release its leases first.")}</p>
+      <p>{t("This frees its GPUs and cannot be undone. Stop what runs on it first.")}</p>
       <Fee {...props} />
     </DialogButton>
   );
@@ -80,20 +81,20 @@ function Commitment(props: Props): JSX.Element {
         list
         items={[
           seesAllTenants() && [t("Tenant"), tenant],
-          [t("GPUs"), `${devices} × ${models.join(" / ").toUpperCase() || "GPU"}`],
+          [t("GPUs"), `${devices} × ${models.map(modelTitle).join(" / ") || "GPU"}`],
           [t("Duration"), months ? t("{months}-month commitment", { months }) : duration(until_ms - from_ms)],
           [t("Begins"), time(from_ms)],
           [t("Ends"), time(until_ms)],
           [t("Rate"), rate(rest.micros_per_hour, currency)],
           [t("Cost so far"), money(rest.so_far_micros, currency)],
           [t("Total"), money(rest.total_micros ?? 0, currency)],
-          [t("Leases"), leases.length ? <LeaseLinks ids={leases} /> : t("None")],
+          [t("Running on it"), leases.length ? <LeaseLinks ids={leases} /> : t("None")],
         ]}
       />
       <div class="row end">
         {mayRent() && begun && (
           <a class="button small" href={launch}>
-            {t("New lease")}
+            {t("New job")}
           </a>
         )}
         {isAdmin() && <Cancel {...props} />}

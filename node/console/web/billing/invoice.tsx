@@ -11,7 +11,18 @@ import { Empty, Failure, Loaded } from "../ui/states";
 import { Explanation } from "./explain";
 import { chosenTenant, filterBySearch, Search } from "./inputs";
 import { useInvoices } from "./invoices";
-import { Balance, Due, Finality, kindTitle, metered, monthName, PagedTable, percent, Subject } from "./parts";
+import {
+  Balance,
+  Due,
+  Finality,
+  kindTitle,
+  metered,
+  modelTitle,
+  monthName,
+  PagedTable,
+  percent,
+  Subject,
+} from "./parts";
 import { apiLink } from "./report";
 
 type Document = Schemas["Invoice"];
@@ -62,7 +73,7 @@ function details({
   tax_included,
 }: Line): string {
   const gpus = (kind === "gpu" || kind === "reservation") && [
-    gpu_milli ? `${number(gpu_milli / 1_000)} × ${models.join("+")}` : t("No GPU"),
+    gpu_milli ? `${number(gpu_milli / 1_000)} × ${modelTitle(models.join("+"))}` : t("No GPU"),
     plan && word(plan),
     discount_ppm && t("{percent} discount", { percent: percent(discount_ppm) }),
   ];
@@ -72,7 +83,15 @@ function details({
   return [...(gpus || []), reference, note, ...corrected, tax, included].filter(Boolean).join(" · ");
 }
 
-function title({ kind, gpu_milli }: Line): string {
+const STORAGE: Record<string, Text> = {
+  workspace: "Workspace storage",
+  volume: "Volume storage",
+  image: "Image storage",
+};
+
+function title({ kind, gpu_milli, volume }: Line): string {
+  const storage = kind === "storage" && STORAGE[volume ?? ""];
+  if (storage) return t(storage);
   return kind === "gpu" && !gpu_milli ? t("CPU and memory time") : kindTitle(kind);
 }
 
@@ -101,10 +120,13 @@ function taxRows({ taxes, tax_name, tax_ppm, tax_micros, currency }: Document): 
 function Lines({ invoice }: { invoice: Document }): JSX.Element {
   const { currency } = invoice;
   const [explained, setExplained] = useState<Line>();
+  const [showsFree, setShowsFree] = useState(false);
+  const charged = invoice.lines.filter((line) => line.rounded_micros);
+  const shown = showsFree ? invoice.lines : charged;
   const lines = filterBySearch(
-    invoice.lines,
+    shown,
     (line) =>
-      `${line.lease ?? line.reservation ?? ""} ${line.label ?? ""} ${line.project ?? ""} ${line.models} ${title(line)} ${line.reference} ${line.note}`,
+      `${line.lease ?? line.reservation ?? ""} ${line.label ?? ""} ${line.project ?? ""} ${line.models} ${details(line)} ${title(line)}`,
   );
   const subject = (line: Line): string => line.lease ?? line.reservation ?? word(line.volume ?? "");
   const name = (line: Line): string =>
@@ -123,31 +145,41 @@ function Lines({ invoice }: { invoice: Document }): JSX.Element {
   return (
     <Card
       title={t("Charges")}
-      actions={<span class="muted">{t("Lines: {count}", { count: number(invoice.lines.length) })}</span>}
+      actions={
+        <>
+          {charged.length < invoice.lines.length && (
+            <label class="check">
+              <input type="checkbox" checked={showsFree} onChange={() => setShowsFree(!showsFree)} />
+              {t("Show lines without a charge")}
+            </label>
+          )}
+          <span class="muted">{t("Lines: {count}", { count: number(shown.length) })}</span>
+        </>
+      }
     >
-      {(invoice.lines.length > 10 || parameter("q")) && (
+      {(shown.length > 10 || parameter("q")) && (
         <div class="filters">
-          <Search label={t("Find a lease, name, project or model")} />
+          <Search label={t("Find a name, ID, project or model")} />
         </div>
       )}
       <PagedTable
         label={t("Invoice lines")}
         rows={lines}
         rowKey={lineKey}
-        filters={[invoice.number, parameter("q")]}
-        empty={t(invoice.lines.length ? "No line matches." : "No charges in this period.")}
+        filters={[invoice.number, parameter("q"), showsFree]}
+        empty={t(shown.length ? "No line matches." : "No charges in this period.")}
         columns={[
           {
             title: t("Item"),
             name: true,
             cell: (line) => (
               <>
-                <Subject id={subject(line)} /> {line.label}
+                {line.label} {!line.volume && <Subject id={subject(line)} />}
                 <div class="narrow">{title(line)}</div>
               </>
             ),
           },
-          { title: t("Project"), minor: true, cell: (line) => line.project },
+          shown.some((line) => line.project) && { title: t("Project"), minor: true, cell: (line) => line.project },
           {
             title: t("Description"),
             minor: true,
@@ -338,9 +370,14 @@ export function Invoice({ id }: { id: string }): JSX.Element {
             </button>
           )}
           {invoice && (
-            <a class="button primary" href={fileLink(invoice, "html")} target="_blank" rel="noopener">
-              {t("Printable invoice")}
-            </a>
+            <>
+              <a class="button" href={fileLink(invoice, "html")} target="_blank" rel="noopener">
+                {t("Printable invoice")}
+              </a>
+              <a class="button primary" download href={fileLink(invoice, "pdf")}>
+                {t("Download PDF")}
+              </a>
+            </>
           )}
         </>
       }

@@ -68,6 +68,16 @@ function List({ tenant }: { tenant?: string }): JSX.Element {
               minor: true,
               cell: (row) => <Balance micros={row.closing_balance_micros} currency={row.currency} />,
             },
+            {
+              title: t("Download"),
+              numeric: true,
+              minor: true,
+              cell: ({ month, tenant, currency }) => (
+                <a download href={apiLink(`/v1/invoices/${month}`, { tenant, currency, format: "pdf" })}>
+                  PDF
+                </a>
+              ),
+            },
           ]}
         />
       )}
@@ -96,7 +106,7 @@ export function Invoices(): JSX.Element {
       )}
       {project ? (
         <Empty>
-          {t("Invoices cover a whole tenant, and your token belongs to project {project}.", { project })}{" "}
+          {t("Invoices cover the whole account, and your token belongs to project {project}.", { project })}{" "}
           <a href={link("/usage")}>{t("Usage")}</a>
         </Empty>
       ) : (

@@ -40,6 +40,14 @@ export function kindTitle(kind: Schemas["EntryKind"]): string {
   return kind in KINDS ? t(KINDS[kind]) : kind;
 }
 
+/** Writes GPU models as people do, such as `RTX 4090` for `rtx4090`. */
+export function modelTitle(model: string): string {
+  return model
+    .toUpperCase()
+    .replace(/[-_]/g, " ")
+    .replace(/([RG]TX) ?/g, "$1 ");
+}
+
 export function percent(ppm: number): string {
   return number(ppm / 1e6, { style: "percent", maximumFractionDigits: 4 });
 }
@@ -72,6 +80,11 @@ export function monthName(
   return /^\d{4}-(0[1-9]|1[0-2])$/.test(month)
     ? date.toLocaleDateString(language.value, { ...options, timeZone: "UTC" })
     : month;
+}
+
+/** Names a date such as `2027-01-15`. */
+export function dayName(date: string, options: Intl.DateTimeFormatOptions = { month: "long", day: "numeric" }): string {
+  return new Date(`${date}T00:00Z`).toLocaleDateString(language.value, { ...options, timeZone: "UTC" });
 }
 
 /** The last twelve months in UTC, oldest first. */

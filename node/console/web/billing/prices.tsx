@@ -11,7 +11,7 @@ import { DialogButton, Field } from "../ui/form";
 import { Card, Facts, Page } from "../ui/layout";
 import { Loaded } from "../ui/states";
 import { Check, Edit, edited, filterBySearch, Search, type Values } from "./inputs";
-import { PagedTable } from "./parts";
+import { modelTitle, PagedTable } from "./parts";
 import { GROUPS, shownText } from "./settings";
 import { type Changes, differences, PLANS, type Plan, type Pricing, price, setPrices } from "./tariff";
 
@@ -38,7 +38,7 @@ function EditPrices({ pricing: { tariff, scheduled }, model, done }: Props & { m
   return (
     <DialogButton
       label={t(model ? "Edit" : "Add model")}
-      title={model ?? t("New GPU model")}
+      title={model ? modelTitle(model) : t("New GPU model")}
       look={model ? "small" : ""}
       submit={submit}
     >
@@ -148,13 +148,16 @@ function PriceList({ pricing, done }: Props): JSX.Element {
       </div>
       <PagedTable
         label={t("Prices")}
-        rows={filterBySearch(models, (model) => model)}
+        rows={filterBySearch(models, (model) => `${model} ${modelTitle(model)}`)}
         rowKey={(model) => model}
         filters={parameter("q")}
         limit={8}
         empty={t("No model matches.")}
         columns={[
-          { title: t("GPU model"), cell: (model) => (installed.has(model) ? <strong>{model}</strong> : model) },
+          {
+            title: t("GPU model"),
+            cell: (model) => (installed.has(model) ? <strong>{modelTitle(model)}</strong> : modelTitle(model)),
+          },
           ...PLANS.map(([plan, title]) => ({
             title: t(title),
             numeric: true,

@@ -1,17 +1,33 @@
-// Views of the usage report: by month, and by one grouping within a period.
+// Views of the usage report: by month, by day, and by one grouping within a period.
 import type { ComponentChildren, JSX } from "preact";
+import { useState } from "preact/hooks";
 import { api, body, type Schemas } from "../api/client";
 import { type Query, useQuery } from "../api/query";
 import { money, number } from "../format";
 import { link, parameter, setParameters } from "../location";
+import { seesAllTenants } from "../session";
 import { type Text, t, word } from "../text";
 import { Empty, Loaded } from "../ui/states";
-import { Choice } from "./inputs";
-import { Bar, byCurrency, hours, lastYear, monthName, PagedTable, REPORT_MS, Subject, total } from "./parts";
+import { Choice, chosenTenant } from "./inputs";
+import {
+  Bar,
+  byCurrency,
+  dayName,
+  hours,
+  lastYear,
+  modelTitle,
+  monthName,
+  PagedTable,
+  REPORT_MS,
+  Subject,
+  total,
+} from "./parts";
 
 type Row = Schemas["UsageRow"];
 
 export const GROUPINGS = {
+  resource: "Resource",
+  day: "Day",
   model: "GPU model",
   project: "Project",
   user: "User",
@@ -20,6 +36,12 @@ export const GROUPINGS = {
   tenant: "Tenant",
 } as const;
 export type Grouping = keyof typeof GROUPINGS;
+
+/** The `by` parameter for a grouping. Two tenants' resources may have one name. */
+export function groupedBy(by: Grouping, tenant?: string): string {
+  if (by !== "resource") return by;
+  return tenant ? "resource,name" : "tenant,resource,name";
+}
 
 /** The months that `PeriodChoice` selects, as parameters of the API. */
 export function period(month = parameter("month")): { month: string; through?: string } {
@@ -101,32 +123,111 @@ export function Months({ tenant }: { tenant?: string }): JSX.Element {
   );
 }
 
-function groupName(by: Grouping, name: string): ComponentChildren {
-  if (!name)
-    return (
-      <span class="muted">{t(by === "project" ? "No project" : by === "user" ? "No user" : "Other charges")}</span>
-    );
+function DayColumns({ month, rows, currency }: { month: string; rows: Row[]; currency: string }): JSX.Element {
+  const [year = 0, monthNumber = 0] = month.split("-").map(Number);
+  const length = new Date(Date.UTC(year, monthNumber, 0)).getUTCDate();
+  const dates = Array.from({ length }, (_, index) => `${month}-${String(index + 1).padStart(2, "0")}`);
+  const most = rows.reduce((most, row) => (row.rounded_micros > most.rounded_micros ? row : most));
+  const [pointed, point] = useState<string>();
+  const cost = (date: string): number => rows.find((row) => row.group.day === date)?.rounded_micros ?? 0;
+  const label = (date: string): string => `${dayName(date)}: ${money(cost(date), currency)}`;
+  return (
+    <div class="stack">
+      <p class="row spread">
+        <strong>{label(pointed ?? rows.at(-1)?.group.day ?? "")}</strong>
+        <span class="muted">{t("Highest: {amount}", { amount: money(most.rounded_micros, currency) })}</span>
+      </p>
+      <ol class="days" aria-label={`${t("Cost by day")} (${currency})`} onPointerLeave={() => point(undefined)}>
+        {dates.map((date, index) => (
+          <li key={date} aria-label={label(date)} onPointerEnter={() => point(date)}>
+            <span
+              class="column"
+              style={{ height: `${(Math.max(0, cost(date)) / Math.max(1, most.rounded_micros)) * 7}rem` }}
+            />
+            <span class="muted">{index + 1}</span>
+          </li>
+        ))}
+      </ol>
+    </div>
+  );
+}
+
+/** Charges of each day of the chosen month, with one chart for each currency. */
+export function Days({ tenant }: { tenant?: string }): JSX.Element {
+  return (
+    <Loaded query={useReport({ ...period(), by: "day", tenant })}>
+      {({ month, rows }) =>
+        rows.length ? (
+          byCurrency(rows).map(([currency, rows]) => (
+            <DayColumns key={month + currency} month={month} rows={rows} currency={currency} />
+          ))
+        ) : (
+          <Empty>{t("No charges in this period.")}</Empty>
+        )
+      }
+    </Loaded>
+  );
+}
+
+const RESOURCES: Record<string, [kind: Text, page?: string]> = {
+  lease: ["Job", "/leases/"],
+  reservation: ["Commitment"],
+  workspace: ["Workspace", "/workspaces/"],
+  service: ["Service", "/services/"],
+  volume: ["Volume"],
+  image: ["Saved image"],
+};
+
+/** A resource is an ID such as `lease-12`, or a kind and a name such as `workspace dev`. */
+function Resource({ group: { resource = "", name, tenant = chosenTenant() } }: Row): JSX.Element {
+  const [kind, page] = RESOURCES[resource.split(/[ -]/)[0] ?? ""] ?? ["Resource"];
+  const id = resource.split(" ").at(-1);
+  const owner = seesAllTenants() ? tenant : undefined;
+  const details = [t(kind), name && name !== id && id, !chosenTenant() && tenant];
+  return (
+    <>
+      {page ? <a href={link(`${page}${id}`, { tenant: owner })}>{name || id}</a> : name || id}
+      <div class="muted">{details.filter(Boolean).join(" · ")}</div>
+    </>
+  );
+}
+
+const UNGROUPED: Partial<Record<Grouping, Text>> = {
+  project: "No project",
+  user: "No user",
+  model: "Storage and other charges",
+  plan: "Storage and other charges",
+};
+
+function groupName(by: Grouping, row: Row): ComponentChildren {
+  const name = row.group[by];
+  if (!name) return <span class="muted">{t(UNGROUPED[by] ?? "Other charges")}</span>;
+  if (by === "resource") return <Resource {...row} />;
   if (by === "lease") return <Subject id={name} />;
+  if (by === "day") return dayName(name, { dateStyle: "medium" });
+  if (by === "model") return modelTitle(name);
   if (by === "tenant") return <a href={link("/usage", { tenant: name, month: parameter("month") })}>{name}</a>;
   return by === "plan" ? word(name) : name;
 }
 
-/** The period's charges by one grouping, largest first, with one table for each currency. */
+/** The period's charges by one grouping, largest or latest first, with one table for each currency. */
 export function Breakdown({ by, tenant, title }: { by: Grouping; tenant?: string; title: Text }): JSX.Element {
-  const query = { ...period(), by, tenant };
+  const query = { ...period(), by: groupedBy(by, tenant), tenant };
+  const order = (one: Row, other: Row): number =>
+    (other.group.day ?? "").localeCompare(one.group.day ?? "") || other.rounded_micros - one.rounded_micros;
   const table = ([currency, rows]: [string, Row[]]): JSX.Element => {
     const sum = total(rows, (row) => row.rounded_micros);
     return (
       <div class="stack" key={currency}>
         <PagedTable
           label={`${t(GROUPINGS[by])} (${currency})`}
-          rows={rows.sort((one, other) => other.rounded_micros - one.rounded_micros)}
-          rowKey={(row) => row.group[by] ?? ""}
+          rows={rows.toSorted(order)}
+          rowKey={(row) => JSON.stringify(row.group)}
           filters={query}
           limit={20}
           empty=""
           columns={[
-            { title: t(GROUPINGS[by]), name: true, cell: (row) => groupName(by, row.group[by] ?? "") },
+            { title: t(GROUPINGS[by]), name: true, cell: (row) => groupName(by, row) },
             {
               title: t("Share"),
               minor: true,

@@ -3,6 +3,7 @@ import type { JSX } from "preact";
 import { amountText, parseAmount } from "../amount";
 import { api, type Schemas } from "../api/client";
 import { money, round } from "../format";
+import { isOperator } from "../session";
 import { t } from "../text";
 import { DialogButton, Field } from "../ui/form";
 import { type Account, type Customer, limitName } from "./account";
@@ -97,6 +98,7 @@ export function SetCreditLimit({ account, done }: Props): JSX.Element {
   );
 }
 
+/** An operator sets the budget that limits the tenant, and an administrator the tenant's own. */
 export function SetBudget({ account, budget, done }: Props & { budget?: Limit }): JSX.Element {
   const submit = async (value: Values): Promise<undefined> => {
     const query = { project: (budget ? budget.project : value("project").trim()) || undefined };
@@ -107,7 +109,7 @@ export function SetBudget({ account, budget, done }: Props & { budget?: Limit })
   return (
     <DialogButton
       label={t(budget ? "Edit" : "Set budget")}
-      title={budget ? limitName(budget) : account.tenant}
+      title={budget ? limitName(budget) : isOperator() ? account.tenant : t("Your monthly budget")}
       look="small"
       submit={submit}
     >
@@ -117,12 +119,15 @@ export function SetBudget({ account, budget, done }: Props & { budget?: Limit })
         hint={t("Limits a calendar month’s charges before added tax.")}
         initial={amountText(budget?.limit_micros)}
       />
-      {!budget && (
+      {!budget && isOperator() && (
         <Field label={t("Project")} hint={t("Leave empty for the whole tenant.")}>
           <input name="project" autocomplete="off" />
         </Field>
       )}
       <Check name="stop" label={t("Stop workloads when it is spent")} initial={budget?.stop} />
+      {!isOperator() && account.limits.some(({ kind, own, user }) => kind === "budget" && !own && !user) && (
+        <p class="muted">{t("The operator’s budgets still apply, even if yours is higher.")}</p>
+      )}
     </DialogButton>
   );
 }
@@ -139,7 +144,11 @@ export function RemoveLimit({ account, limit, done }: Props & { limit: Limit }):
   };
   return (
     <DialogButton label={t("Remove")} title={limitName(limit)} look="small danger" submit={submit}>
-      <p>{t("This limit will no longer warn {tenant} or stop its workloads.", { tenant: account.tenant })}</p>
+      <p>
+        {limit.own
+          ? t("This budget will no longer warn you or stop your workloads.")
+          : t("This limit will no longer warn {tenant} or stop its workloads.", { tenant: account.tenant })}
+      </p>
     </DialogButton>
   );
 }

@@ -17,6 +17,7 @@ import {
   type Tenant,
   useCustomers,
 } from "./account";
+import { type Contact, OnlinePayments, People, Storage, useContacts } from "./customer";
 import { filterBySearch, Search } from "./inputs";
 import { CreateTenant } from "./onboard";
 import { Balance, PagedTable } from "./parts";
@@ -35,25 +36,35 @@ function StatusBadge({ account }: Pick<Customer, "account">): JSX.Element {
 function List(): JSX.Element {
   const query = useCustomers(undefined);
   const currency = query.data?.[0]?.account.currency;
+  const contacts = Map.groupBy(useContacts().data ?? [], ({ tenant }) => tenant);
+  const names = ({ email, user }: Contact): string => `${email ?? ""} ${user ?? ""}`;
+  const searched = ({ account: { tenant } }: Customer): string =>
+    [tenant, ...(contacts.get(tenant) ?? []).map(names)].join(" ");
+  const title = ({ account: { tenant } }: Customer): JSX.Element => {
+    const all = contacts.get(tenant) ?? [];
+    const shown = filterBySearch(all, names)[0] ?? all[0];
+    return (
+      <>
+        <a href={link("/tenants", { tenant })}>{tenant}</a>
+        <div class="muted">{shown?.email ?? shown?.user}</div>
+      </>
+    );
+  };
   return (
     <Page title={t("Tenants")} actions={isOperator() && currency && <CreateTenant currency={currency} />}>
       <div class="filters">
-        <Search label={t("Find a tenant")} />
+        <Search label={t("Find a tenant or email address")} />
       </div>
       <Loaded query={query}>
         {(customers) => (
           <PagedTable
             label={t("Tenants")}
-            rows={filterBySearch(customers, ({ account }) => account.tenant)}
+            rows={filterBySearch(customers, searched)}
             rowKey={({ account }) => account.tenant}
             filters={parameter("q")}
             empty={t("No tenant matches.")}
             columns={[
-              {
-                title: t("Tenant"),
-                name: true,
-                cell: ({ account: { tenant } }) => <a href={link("/tenants", { tenant })}>{tenant}</a>,
-              },
+              { title: t("Tenant"), name: true, cell: title },
               { title: t("Status"), cell: ({ account }) => <StatusBadge account={account} /> },
               { title: t("Trust"), minor: true, cell: ({ tenant }) => <Trust tenant={tenant} /> },
               { title: t("GPUs held"), numeric: true, minor: true, cell: ({ tenant }) => number(tenant.devices_held) },
@@ -71,7 +82,7 @@ function List(): JSX.Element {
                 cell: ({ account }) => rate(account.micros_per_hour, account.currency),
               },
               {
-                title: t("Month before tax"),
+                title: t("Spent this month"),
                 numeric: true,
                 minor: true,
                 cell: ({ account }) => money(account.billed_micros ?? account.spent_micros, account.currency),
@@ -99,8 +110,8 @@ function List(): JSX.Element {
 function Account({ customer, done }: { customer: Customer; done: () => void }): JSX.Element {
   const { account } = customer;
   const [props, tenant] = [{ account, done }, account.tenant];
-  const actions = (limit: Schemas["SpendLimitView"]): JSX.Element =>
-    limit.user ? (
+  const actions = (limit: Schemas["SpendLimitView"]): JSX.Element | null =>
+    limit.own ? null : limit.user ? (
       <a href={link("/members", { tenant })}>{t("Members")}</a>
     ) : (
       <div class="row end">
@@ -145,7 +156,16 @@ function Account({ customer, done }: { customer: Customer; done: () => void }): 
       >
         <Limits account={account} action={isOperator() ? actions : undefined} />
       </Card>
-      <div class="columns">
+      {isOperator() && (
+        <>
+          <div class="columns level">
+            <People tenant={tenant} />
+            <Storage tenant={tenant} />
+          </div>
+          <OnlinePayments tenant={tenant} />
+        </>
+      )}
+      <div class="columns level">
         <Card title={t("Quotas")}>
           <Quotas customer={customer} />
         </Card>

@@ -1,15 +1,17 @@
 // What a tenant, or the whole cluster, has spent and may still spend.
 import type { JSX } from "preact";
+import type { Schemas } from "../api/client";
 import { money, rate } from "../format";
 import { parameter } from "../location";
-import { seesAllTenants } from "../session";
+import { isAdmin, seesAllTenants, session } from "../session";
 import { t } from "../text";
 import { Card, Page } from "../ui/layout";
 import { Loaded } from "../ui/states";
 import { AccountFigures, type Customer, Limits, Quotas, useCustomers } from "./account";
 import { Choice, chosenTenant, TenantChoice } from "./inputs";
 import { Amounts, total } from "./parts";
-import { apiLink, Breakdown, GROUPINGS, type Grouping, Months, PeriodChoice, period } from "./report";
+import { apiLink, Breakdown, Days, GROUPINGS, type Grouping, groupedBy, Months, PeriodChoice, period } from "./report";
+import { RemoveLimit, SetBudget } from "./tenant-actions";
 
 /** Every account is counted in the tariff's currency. */
 function ClusterTotals({ customers }: { customers: Customer[] }): JSX.Element | null {
@@ -19,7 +21,7 @@ function ClusterTotals({ customers }: { customers: Customer[] }): JSX.Element | 
     <Amounts
       items={[
         [
-          t("Month before tax"),
+          t("Spent this month"),
           money(
             total(customers, ({ account }) => account.billed_micros ?? account.spent_micros),
             currency,
@@ -44,44 +46,70 @@ function ClusterTotals({ customers }: { customers: Customer[] }): JSX.Element | 
   );
 }
 
+function Budgets({ customer, done }: { customer: Customer; done: () => void }): JSX.Element {
+  const { account } = customer;
+  const [props, own] = [{ account, done }, account.limits.find((limit) => limit.own)];
+  const maySet = isAdmin() && !seesAllTenants() && !session.value?.project;
+  const actions = (limit: Schemas["SpendLimitView"]): JSX.Element | false =>
+    limit === own && (
+      <div class="row end">
+        <SetBudget {...props} budget={limit} />
+        <RemoveLimit {...props} limit={limit} />
+      </div>
+    );
+  return (
+    <Card title={t("Limits and budgets")} actions={maySet && !own && <SetBudget {...props} />}>
+      <Limits account={account} action={maySet && own ? actions : undefined} />
+      <Quotas customer={customer} />
+    </Card>
+  );
+}
+
 export function Usage(): JSX.Element {
   const tenant = chosenTenant();
   const customers = useCustomers(tenant);
   const customer = tenant ? customers.data?.[0] : undefined;
-  const groupings = (Object.keys(GROUPINGS) as Grouping[]).filter((name) => name !== "tenant" || seesAllTenants());
-  const by = groupings.find((name) => name === parameter("by")) ?? "model";
+  const groupings = (Object.keys(GROUPINGS) as Grouping[]).filter(
+    (name) => seesAllTenants() || (name !== "tenant" && name !== "lease"),
+  );
+  const by = groupings.find((name) => name === parameter("by")) ?? "resource";
+  const csv = apiLink("/v1/usage", { ...period(), by: groupedBy(by, tenant), tenant, format: "csv" });
   return (
     <Page
       title={t("Usage")}
       subtitle={t("Charges are before tax and include running workloads. Months are in the billing time zone.")}
-      actions={seesAllTenants() && <TenantChoice />}
+      actions={
+        <>
+          {seesAllTenants() && <TenantChoice />}
+          <PeriodChoice />
+        </>
+      }
     >
       <Loaded query={customers}>
         {(all) => (customer ? <AccountFigures account={customer.account} /> : <ClusterTotals customers={all} />)}
       </Loaded>
-      <Card title={t("Cost by month")}>
-        <Months tenant={tenant} />
-      </Card>
+      {parameter("month") !== "year" && (
+        <Card title={t("Cost by day")}>
+          <Days tenant={tenant} />
+        </Card>
+      )}
       <Card
         title={t("Breakdown")}
         actions={
-          <a class="button small" download href={apiLink("/v1/usage", { ...period(), by, tenant, format: "csv" })}>
+          <a class="button small" download href={csv}>
             {t("Download CSV")}
           </a>
         }
       >
         <div class="filters">
-          <PeriodChoice />
           <Choice label={t("Group by")} name="by" options={groupings.map((name) => [name, t(GROUPINGS[name])])} />
         </div>
         <Breakdown by={by} tenant={tenant} title="Cost" />
       </Card>
-      {customer && (
-        <Card title={t("Limits and budgets")}>
-          <Limits account={customer.account} />
-          <Quotas customer={customer} />
-        </Card>
-      )}
+      {customer && <Budgets customer={customer} done={customers.reload} />}
+      <Card title={t("Cost by month")}>
+        <Months tenant={tenant} />
+      </Card>
     </Page>
   );
 }

@@ -5,6 +5,7 @@ import { errorMessage } from "../api/errors";
 import { type Query, useQuery } from "../api/query";
 import { PagedTable } from "../billing/parts";
 import { money, time } from "../format";
+import { link } from "../location";
 import { seesAllTenants } from "../session";
 import { t } from "../text";
 import { Card, Page } from "../ui/layout";
@@ -12,8 +13,8 @@ import { Loaded } from "../ui/states";
 
 type Payment = Schemas["PaymentView"];
 
-export function usePayments(): Query<Schemas["PaymentList"]> {
-  return useQuery(null, () => body(api.GET("/v1/payments")), { everyMs: 5_000 });
+export function usePayments(tenant?: string): Query<Schemas["PaymentList"]> {
+  return useQuery([tenant], () => body(api.GET("/v1/payments", { params: { query: { tenant } } })), { everyMs: 5_000 });
 }
 
 function Amount({
@@ -31,16 +32,23 @@ function Amount({
   );
 }
 
-export function History({ payments }: { payments: Payment[] }): JSX.Element {
+/** With `tenant`, the payments are a short list on that tenant's page. */
+export function History({ payments, tenant }: { payments: Payment[]; tenant?: string }): JSX.Element {
   return (
     <PagedTable
       label={t("Payment history")}
       rows={payments}
       rowKey={({ reference }) => reference}
+      limit={tenant ? 5 : undefined}
       empty={t("No online payments yet.")}
       columns={[
         { title: t("Time"), cell: ({ at_ms }) => (at_ms ? time(at_ms) : "–") },
-        seesAllTenants() && { title: t("Tenant"), cell: ({ tenant }) => tenant, name: true },
+        seesAllTenants() &&
+          !tenant && {
+            title: t("Tenant"),
+            cell: ({ tenant }) => <a href={link("/tenants", { tenant })}>{tenant}</a>,
+            name: true,
+          },
         { title: t("Reference"), cell: ({ reference }) => <code>{reference}</code>, minor: true },
         { title: t("Amount"), cell: (payment) => <Amount {...payment} />, numeric: true },
       ]}

@@ -11,6 +11,7 @@ import { type Text, t } from "../text";
 import { DialogButton, Field } from "../ui/form";
 import { Card, Facts, Page } from "../ui/layout";
 import { Loaded } from "../ui/states";
+import { Branding } from "./branding";
 import { SignUps } from "./sign-ups";
 
 type Settings = Schemas["Storefront"];
@@ -136,6 +137,7 @@ export function Storefront(): JSX.Element {
           </div>
         )}
       </Loaded>
+      <Branding />
       <SignUps />
     </Page>
   );

@@ -4,6 +4,7 @@ import { api, body, type Schemas } from "../api/client";
 import { useQuery } from "../api/query";
 import { PagedTable } from "../billing/parts";
 import { time } from "../format";
+import { link } from "../location";
 import { t } from "../text";
 import { DialogButton } from "../ui/form";
 import { Badge, Card } from "../ui/layout";
@@ -57,7 +58,12 @@ export function SignUps(): JSX.Element {
             empty={t("Nobody has signed up yet.")}
             columns={[
               { title: t("Person"), cell: person },
-              { title: t("Tenant"), cell: ({ tenant, status }) => (status === "approved" ? tenant : "–"), minor: true },
+              {
+                title: t("Tenant"),
+                cell: ({ tenant, status }) =>
+                  status === "approved" ? <a href={link("/tenants", { tenant })}>{tenant}</a> : "–",
+                minor: true,
+              },
               { title: t("Time"), cell: ({ created_ms }) => time(created_ms), minor: true },
               {
                 title: t("Actions"),
