@@ -72,7 +72,9 @@ impl Kind {
                 Self::Checked(format!("^{log_position}(,{log_position})*$"))
             }
             ("/v1/events" | "/v1/events/recent" | "/v1/audit" | "/v1/subscriptions", "node") => Self::Node,
-            ("/v1/invoices/{month}", "format") => Self::OneOf(&["json", "table", "csv", "html", "focus", "hledger"]),
+            ("/v1/invoices/{month}", "format") => {
+                Self::OneOf(&["json", "table", "csv", "html", "pdf", "focus", "hledger"])
+            }
             ("/v1/invoices" | "/v1/usage" | "/v1/sla", "format") => Self::OneOf(&["json", "table", "csv"]),
             ("/v1/invoices/{month}", "currency") => Self::Checked("^[A-Z]{3}$".to_owned()),
             ("/v1/invoices/{month}" | "/v1/invoices" | "/v1/usage" | "/v1/sla", "month") | ("/v1/usage", "through") => {

@@ -204,7 +204,7 @@ def test_a_commitment_costs_its_quote_unless_the_operator_waives_the_fee(visit, 
         expect(page.get_by_text("No current commitments")).to_be_visible()
         assert before - balance(cluster, tenant) == pytest.approx(0 if waived else 523_707.84, abs=1)
     page.get_by_role("link", name="SLA report").click()
-    expect(page.get_by_role("region", name="Availability of reservations")).to_contain_text("训练")
+    expect(page.get_by_role("region", name="Availability of commitments")).to_contain_text("训练")
     check_page(page, "sla")
     for path in ("revenue", "tenants", "invoices", f"invoices/current?tenant={tenant}"):
         operator.goto(f"/#/{path}")

@@ -367,6 +367,17 @@ def test_an_administrator_sees_and_transfers_what_a_removed_member_owns(cluster,
     assert left["resources"] == [] and left["spent_micros"] >= owned["spent_micros"]
 
 
+def test_a_removed_members_workspace_does_not_start_with_their_secret(team):
+    admin, _, bob = team
+    bob.ok("secret", "set", "KEY=value")
+    bob.ok("workspace", "create", "dev", "1xh100", "--secret=KEY", "--yes")
+    admin.ok("member", "remove", "bob")
+    admin.ok("workspace", "stop", "dev")
+    assert "its owner was removed" in admin.fails("workspace", "start", "dev", "--yes")[1]
+    admin.ok("workspace", "start", "dev", "--reset", "secret", "--yes")
+    assert admin.ok("exec", "dev", "--", "sh", "-c", "echo [${KEY:-}]") == "[]\n"
+
+
 def test_a_transfer_keeps_a_jobs_secret_and_reports_what_it_has_moved(cluster, team):
     admin, ann, bob = team
     bob.ok("secret", "set", "KEY=value")

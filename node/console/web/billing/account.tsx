@@ -3,12 +3,12 @@ import type { ComponentChildren, JSX } from "preact";
 import { api, body, type Schemas } from "../api/client";
 import type { LiveEvent } from "../api/live";
 import { type Query, useQuery } from "../api/query";
-import { duration, money, number, rate } from "../format";
+import { duration, gpuName, money, number, rate } from "../format";
 import { seesAllTenants } from "../session";
 import { t, word } from "../text";
 import { Badge, Facts, type Tone } from "../ui/layout";
 import { Table } from "../ui/table";
-import { Amounts, Balance, Bar, modelTitle } from "./parts";
+import { Amounts, Balance, Bar } from "./parts";
 
 export type Account = Schemas["AccountView"];
 export type Tenant = Schemas["TenantView"];
@@ -173,7 +173,7 @@ export function Quotas({ customer: { tenant, account } }: { customer: Customer }
       list
       items={[
         [t("GPUs in use or queued"), gpusHeld(tenant)],
-        ...(tenant.models ?? []).map((limit): [string, string] => [modelTitle(limit.model), gpusHeld(limit)]),
+        ...(tenant.models ?? []).map((limit): [string, string] => [gpuName(limit.model), gpusHeld(limit)]),
         typeof most === "number" && [
           t("Hourly limit"),
           outOf(rate(tenant.micros_per_hour ?? 0, account.currency), rate(most, account.currency)),

@@ -3,7 +3,7 @@ import type { JSX } from "preact";
 import { useRef, useState } from "preact/hooks";
 import { api, body, type Schemas } from "../api/client";
 import { useQuery } from "../api/query";
-import { money, rate, time } from "../format";
+import { gpuName, money, rate, time } from "../format";
 import { useIdempotentRequest } from "../leases/once";
 import { GPUS_MAX, parseName } from "../leases/order";
 import { parseCount } from "../leases/parse";
@@ -15,7 +15,7 @@ import { DialogButton, Field, PLAIN } from "../ui/form";
 import { Facts } from "../ui/layout";
 import { Loaded } from "../ui/states";
 import { chosenTenant, type Values } from "./inputs";
-import { modelTitle, percent } from "./parts";
+import { percent } from "./parts";
 
 /** The generated type is `unknown`, because the schema has alternatives. */
 interface CommitmentRequest {
@@ -98,7 +98,7 @@ function Inputs({ models, terms, quoteRef }: Props & { quoteRef: { current?: Quo
           <select {...bind("model")}>
             {models.map((model) => (
               <option key={model} value={model}>
-                {modelTitle(model)}
+                {gpuName(model)}
               </option>
             ))}
           </select>

@@ -3,7 +3,7 @@ import type { JSX } from "preact";
 import { useState } from "preact/hooks";
 import { api, body, type Schemas } from "../api/client";
 import { useQuery } from "../api/query";
-import { duration, money, rate, round, time } from "../format";
+import { duration, gpuCount, money, rate, round, time } from "../format";
 import { link } from "../location";
 import { LeaseLinks } from "../operator/parts";
 import { isAdmin, isOperator, mayRent, seesAllTenants } from "../session";
@@ -14,7 +14,6 @@ import { Empty, Loaded } from "../ui/states";
 import { Pager, usePaging } from "../ui/table";
 import { BuyCommitment } from "./buy-commitment";
 import { chosenTenant, TenantChoice, type Values } from "./inputs";
-import { modelTitle } from "./parts";
 
 const PAGE_SIZE = 12;
 
@@ -81,7 +80,7 @@ function Commitment(props: Props): JSX.Element {
         list
         items={[
           seesAllTenants() && [t("Tenant"), tenant],
-          [t("GPUs"), `${devices} × ${models.map(modelTitle).join(" / ") || "GPU"}`],
+          [t("GPUs"), gpuCount(devices, models)],
           [t("Duration"), months ? t("{months}-month commitment", { months }) : duration(until_ms - from_ms)],
           [t("Begins"), time(from_ms)],
           [t("Ends"), time(until_ms)],
@@ -94,7 +93,7 @@ function Commitment(props: Props): JSX.Element {
       <div class="row end">
         {mayRent() && begun && (
           <a class="button small" href={launch}>
-            {t("New job")}
+            {t("New lease")}
           </a>
         )}
         {isAdmin() && <Cancel {...props} />}

@@ -3,7 +3,7 @@ import type { JSX } from "preact";
 import { useRef, useState } from "preact/hooks";
 import { api, body, type Schemas } from "../api/client";
 import { type Query, useAction, useQuery } from "../api/query";
-import { money, number, time } from "../format";
+import { gpuName, money, number, time } from "../format";
 import { link, parameter } from "../location";
 import { type Text, t, word } from "../text";
 import { Card, Facts, Page } from "../ui/layout";
@@ -11,18 +11,7 @@ import { Empty, Failure, Loaded } from "../ui/states";
 import { Explanation } from "./explain";
 import { chosenTenant, filterBySearch, Search } from "./inputs";
 import { useInvoices } from "./invoices";
-import {
-  Balance,
-  Due,
-  Finality,
-  kindTitle,
-  metered,
-  modelTitle,
-  monthName,
-  PagedTable,
-  percent,
-  Subject,
-} from "./parts";
+import { Balance, Due, Finality, kindTitle, metered, monthName, PagedTable, percent, Subject } from "./parts";
 import { apiLink } from "./report";
 
 type Document = Schemas["Invoice"];
@@ -73,7 +62,7 @@ function details({
   tax_included,
 }: Line): string {
   const gpus = (kind === "gpu" || kind === "reservation") && [
-    gpu_milli ? `${number(gpu_milli / 1_000)} × ${modelTitle(models.join("+"))}` : t("No GPU"),
+    gpu_milli ? `${number(gpu_milli / 1_000)} × ${models.map(gpuName).join(" + ")}` : t("No GPU"),
     plan && word(plan),
     discount_ppm && t("{percent} discount", { percent: percent(discount_ppm) }),
   ];

@@ -40,14 +40,6 @@ export function kindTitle(kind: Schemas["EntryKind"]): string {
   return kind in KINDS ? t(KINDS[kind]) : kind;
 }
 
-/** Writes GPU models as people do, such as `RTX 4090` for `rtx4090`. */
-export function modelTitle(model: string): string {
-  return model
-    .toUpperCase()
-    .replace(/[-_]/g, " ")
-    .replace(/([RG]TX) ?/g, "$1 ");
-}
-
 export function percent(ppm: number): string {
   return number(ppm / 1e6, { style: "percent", maximumFractionDigits: 4 });
 }

@@ -3,7 +3,7 @@ import type { ComponentChildren, JSX } from "preact";
 import { amountText, parseAmount } from "../amount";
 import { api, body, type Schemas } from "../api/client";
 import { useQuery } from "../api/query";
-import { money, time } from "../format";
+import { gpuName, money, time } from "../format";
 import { link, parameter, setParameters } from "../location";
 import { isOperator } from "../session";
 import { t } from "../text";
@@ -11,7 +11,7 @@ import { DialogButton, Field } from "../ui/form";
 import { Card, Facts, Page } from "../ui/layout";
 import { Loaded } from "../ui/states";
 import { Check, Edit, edited, filterBySearch, Search, type Values } from "./inputs";
-import { modelTitle, PagedTable } from "./parts";
+import { PagedTable } from "./parts";
 import { GROUPS, shownText } from "./settings";
 import { type Changes, differences, PLANS, type Plan, type Pricing, price, setPrices } from "./tariff";
 
@@ -38,7 +38,7 @@ function EditPrices({ pricing: { tariff, scheduled }, model, done }: Props & { m
   return (
     <DialogButton
       label={t(model ? "Edit" : "Add model")}
-      title={model ? modelTitle(model) : t("New GPU model")}
+      title={model ? gpuName(model) : t("New GPU model")}
       look={model ? "small" : ""}
       submit={submit}
     >
@@ -148,7 +148,7 @@ function PriceList({ pricing, done }: Props): JSX.Element {
       </div>
       <PagedTable
         label={t("Prices")}
-        rows={filterBySearch(models, (model) => `${model} ${modelTitle(model)}`)}
+        rows={filterBySearch(models, (model) => `${model} ${gpuName(model)}`)}
         rowKey={(model) => model}
         filters={parameter("q")}
         limit={8}
@@ -156,7 +156,7 @@ function PriceList({ pricing, done }: Props): JSX.Element {
         columns={[
           {
             title: t("GPU model"),
-            cell: (model) => (installed.has(model) ? <strong>{modelTitle(model)}</strong> : modelTitle(model)),
+            cell: (model) => (installed.has(model) ? <strong>{gpuName(model)}</strong> : gpuName(model)),
           },
           ...PLANS.map(([plan, title]) => ({
             title: t(title),

@@ -3,25 +3,13 @@ import type { ComponentChildren, JSX } from "preact";
 import { useState } from "preact/hooks";
 import { api, body, type Schemas } from "../api/client";
 import { type Query, useQuery } from "../api/query";
-import { money, number } from "../format";
+import { gpuName, money, number } from "../format";
 import { link, parameter, setParameters } from "../location";
 import { seesAllTenants } from "../session";
 import { type Text, t, word } from "../text";
 import { Empty, Loaded } from "../ui/states";
 import { Choice, chosenTenant } from "./inputs";
-import {
-  Bar,
-  byCurrency,
-  dayName,
-  hours,
-  lastYear,
-  modelTitle,
-  monthName,
-  PagedTable,
-  REPORT_MS,
-  Subject,
-  total,
-} from "./parts";
+import { Bar, byCurrency, dayName, hours, lastYear, monthName, PagedTable, REPORT_MS, Subject, total } from "./parts";
 
 type Row = Schemas["UsageRow"];
 
@@ -205,7 +193,7 @@ function groupName(by: Grouping, row: Row): ComponentChildren {
   if (by === "resource") return <Resource {...row} />;
   if (by === "lease") return <Subject id={name} />;
   if (by === "day") return dayName(name, { dateStyle: "medium" });
-  if (by === "model") return modelTitle(name);
+  if (by === "model") return name.split("+").map(gpuName).join(" + ");
   if (by === "tenant") return <a href={link("/usage", { tenant: name, month: parameter("month") })}>{name}</a>;
   return by === "plan" ? word(name) : name;
 }

@@ -60,6 +60,9 @@ function Inputs({ team: { currency, sign_in_url }, member }: Pick<Props, "team">
           <input type="hidden" name="role.was" value={initial} />
         </Field>
       )}
+      {member?.status === "active" && role !== initial && (
+        <p class="banner">{t("A new role revokes their tokens, including those of their scripts.")}</p>
+      )}
       <Edit
         name="gpus"
         label={t("GPU limit")}

@@ -41,7 +41,7 @@ function List({ team, done }: { team: Schemas["MemberList"]; done: () => void })
           numeric: true,
           minor: true,
         },
-        { title: t("Month before tax"), cell: spent, numeric: true, minor: true },
+        { title: t("Spent this month"), cell: spent, numeric: true, minor: true },
         {
           title: t("Actions"),
           cell: (member) => <MemberActions team={team} done={done} member={member} />,

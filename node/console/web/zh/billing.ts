@@ -62,7 +62,6 @@ export const billing = {
     "资金或预算已用尽，无法启动作业、工作空间或服务。",
   Balance: "余额",
   "Balance in {currency}": "{currency} 余额",
-  "Month before tax": "本月消费（税前）",
   "Hourly rate": "每小时费用",
   "Time remaining": "预计可用",
   "Nothing left": "已用尽",
@@ -456,7 +455,6 @@ export const billing = {
   "Lost-work credit": "进度损失补偿",
   "Jobs, workspaces and services": "作业、工作空间和服务",
   "Running on it": "运行中的工作负载",
-  "New job": "新建作业",
   "Your workspaces, jobs and services on this GPU model use the commitment automatically.":
     "使用此 GPU 型号的工作空间、作业和服务将自动使用该包期。",
   "Contact address": "联系邮箱",
@@ -476,4 +474,5 @@ export const billing = {
   "Remove the logo": "移除标志",
   Headline: "首页标语",
   "URL of your help pages": "帮助页面网址",
+  "A new role revokes their tokens, including those of their scripts.": "更改角色将撤销其令牌，包括其脚本使用的令牌。",
 } as const;

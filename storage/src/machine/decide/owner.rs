@@ -4,7 +4,7 @@
 
 use holdfast_proto::checkpoint::CheckpointChange;
 use holdfast_proto::command::{Command, CreateLease, Envelope};
-use holdfast_proto::customer::member::{Resource, split_secret};
+use holdfast_proto::customer::member::{Resource, personal_secret, split_secret};
 use holdfast_proto::customer::{CustomerAction, CustomerProblem};
 use holdfast_proto::event::Event;
 use holdfast_proto::fields::{Entity, Fields, FieldsSet};
@@ -119,6 +119,9 @@ pub(super) fn check_lease(draft: &Draft, create: &CreateLease, fields: &Fields) 
     if let Some(user) = owner.filter(|user| state.is_restricted(tenant, user)) {
         Member { state, tenant, user }.may_launch(fields, owner)?;
     }
+    if let Some(user) = owner.filter(|user| !state.is_member(tenant, user) && draft.level() >= RELEASE_0_4) {
+        check_former_owner(state, tenant, user, fields)?;
+    }
     let left = match fields.is_gated() {
         true => owner.and_then(|user| state.membership(tenant, user)?.devices_max),
         false => state.devices_left_for(tenant, owner),
@@ -127,6 +130,26 @@ pub(super) fn check_lease(draft: &Draft, create: &CreateLease, fields: &Fields) 
         (asked, Some(left)) if asked > left => Err(CustomerProblem::MemberQuota(asked, left).into()),
         _ => Ok(()),
     }
+}
+
+/// Rejects the start of a removed user's workspace with their private secrets. What already runs keeps them.
+fn check_former_owner(state: &State, tenant: &TenantId, user: &str, fields: &Fields) -> Result<(), Rejection> {
+    let is_workspace = fields
+        .mounts
+        .iter()
+        .flatten()
+        .any(|mount| mount.is_root() && mount.writable);
+    let is_private = |name: &&String| {
+        let stored = personal_secret(name, user);
+        state.secret_for(tenant, Some(user), name).as_ref() == Some(&stored)
+            && !state.ownership(&Entity::Secret(tenant.clone(), stored)).is_shared
+    };
+    let mut names = fields.job.iter().filter(|_| is_workspace).flat_map(|job| &job.secrets);
+    names.find(is_private).map_or(Ok(()), |name| {
+        let allowed =
+            "shared, because its owner was removed; or transfer the workspace, or start it with `--reset secret`";
+        Err(validate::out_of_range("secret", name, allowed))
+    })
 }
 
 struct Member<'a> {
