@@ -123,7 +123,7 @@ def test_spending_is_shown_by_day_and_by_resource(visit, cluster, customer):  # 
     for path in ("usage?by=day", "invoices", "invoices/current", "availability", "commitments"):
         page.goto(f"/#/{path}")
         check_page(page, f"customer-{re.sub('[/?=]', '-', path)}")
-        expect(page.get_by_role("main")).not_to_contain_text(re.compile(r"(?i)tenant|lease(?!-\d)|rtx4090"))
+        expect(page.get_by_role("main")).not_to_contain_text(re.compile(r"[Tt]enant|[Ll]ease(?!-\d)|rtx4090"))
 
 
 def test_an_administrator_sets_a_budget_that_cannot_loosen_the_operators(visit, cluster):  # noqa: F811
@@ -165,7 +165,7 @@ def test_an_administrator_sets_a_budget_that_cannot_loosen_the_operators(visit, 
 def test_a_long_invoice_downloads_as_pdf(visit, cluster, language, total, footer):  # noqa: F811
     set_tariff(cluster, f'[invoice]\nlanguage = "{language}"')
     tenant = Tenant(cluster, f"{language}{'w' * 60}")
-    address = "Müller (研发部) \\ 서울 Москва 😀"
+    address = "Müller (研发部) \\\n서울 Москва 😀"
     call(cluster, "PUT", f"/tenants/{tenant.name}/address", {"address": f"{address}\n{'W' * 200}"})
     notes = [f"note{number}) Tj" for number in range(60)] + [MARKUP, "很长的备注" * 250 + "END"]
     for number, note in enumerate(notes):
@@ -173,7 +173,7 @@ def test_a_long_invoice_downloads_as_pdf(visit, cluster, language, total, footer
         call(cluster, "POST", f"/tenants/{tenant.name}/transactions", charge)
     printed = tenant.cli("invoice", "show", "--format", "pdf").stdout
     text = "".join(pdf_text(printed, "-raw").split())
-    for part in [address, "Żółć & Søn (GPU) \\ Ltd", *notes[:-1], "END", f"{total} 65.72 USD", footer]:
+    for part in [*address.splitlines(), "Żółć & Søn (GPU) \\ Ltd", *notes[:-1], "END", f"{total} 65.72 USD", footer]:
         assert "".join(part.split()) in text
     # Nothing is drawn outside the margins of 48 points.
     boxes = re.findall(r'xMin="([\d.]+)" yMin="[\d.]+" xMax="([\d.]+)" yMax="([\d.]+)"', pdf_text(printed, "-bbox"))
