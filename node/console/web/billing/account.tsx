@@ -3,7 +3,7 @@ import type { ComponentChildren, JSX } from "preact";
 import { api, body, type Schemas } from "../api/client";
 import type { LiveEvent } from "../api/live";
 import { type Query, useQuery } from "../api/query";
-import { duration, gpuName, money, number, rate } from "../format";
+import { duration, gpuName, money, number, rate, round } from "../format";
 import { seesAllTenants } from "../session";
 import { t, word } from "../text";
 import { Badge, Facts, type Tone } from "../ui/layout";
@@ -61,7 +61,7 @@ export function isBlocked({ limits }: Account): boolean {
 }
 
 export function AccountFigures({ account }: { account: Account }): JSX.Element {
-  const { currency, status } = account;
+  const { currency, status, held_micros: held = 0 } = account;
   const blocked = isBlocked(account);
   const others = Object.entries(account.other_balances_micros);
   return (
@@ -75,6 +75,7 @@ export function AccountFigures({ account }: { account: Account }): JSX.Element {
       <Amounts
         items={[
           [t("Balance"), <Balance key="balance" micros={account.balance_micros} currency={currency} />],
+          round(held, currency) > 0 && [t("Held for commitments and running work"), money(held, currency)],
           ...others.map(([currency, micros]): [string, JSX.Element] => [
             t("Balance in {currency}", { currency }),
             <Balance key={currency} micros={micros} currency={currency} />,

@@ -68,7 +68,9 @@ function Commitment(props: Props): JSX.Element {
   const { id, label, tenant, devices, models, months, currency, leases, from_ms, until_ms, ...rest } =
     props.reservation;
   const begun = Boolean(rest.so_far_micros) || from_ms <= Date.now();
-  const status = rest.members.length ? (
+  const status = rest.suspended ? (
+    <Badge tone="bad">suspended</Badge>
+  ) : rest.members.length ? (
     <Badge tone={begun ? "good" : "busy"}>{begun ? "in force" : "upcoming"}</Badge>
   ) : (
     <Badge tone="bad">no GPUs available</Badge>
@@ -76,6 +78,11 @@ function Commitment(props: Props): JSX.Element {
   const launch = link("/launch", { model: models[0], plan: "reserved", tenant: seesAllTenants() ? tenant : "" });
   return (
     <Card title={label ?? id} actions={status}>
+      {rest.suspended && (
+        <p class="callout warn">
+          {t("It holds no GPUs and is not billed. It resumes once the balance covers it and its GPUs are free.")}
+        </p>
+      )}
       <Facts
         list
         items={[
@@ -91,7 +98,7 @@ function Commitment(props: Props): JSX.Element {
         ]}
       />
       <div class="row end">
-        {mayRent() && begun && (
+        {mayRent() && begun && !rest.suspended && (
           <a class="button small" href={launch}>
             {t("New lease")}
           </a>

@@ -17,7 +17,7 @@ interface InputType<T = unknown> {
 }
 
 export interface Setting {
-  path: keyof Policy | `cpu.${keyof Schemas["CpuTerms"]}`;
+  path: keyof Policy | `cpu.${keyof Schemas["CpuTerms"]}` | `reservations.${keyof Schemas["ReservationTerms"]}`;
   label: Text;
   kind: InputType;
   /** What an empty input means, if the setting can be unset. */
@@ -168,6 +168,30 @@ export const GROUPS: [Text, Setting[]][] = [
     ],
   ],
   [
+    "Reservations and commitments",
+    [
+      {
+        path: "reservations.shortest",
+        label: "Shortest reservation",
+        kind: DURATION,
+        unset: "1 minute; 1 day for self-service",
+      },
+      {
+        path: "reservations.ahead_max",
+        label: "Longest time ahead",
+        kind: DURATION,
+        unset: "90 days; 7 for self-service",
+      },
+      {
+        path: "reservations.per_tenant",
+        label: "Reservations per tenant",
+        kind: COUNT,
+        unset: "64; 4 for self-service",
+      },
+      { path: "reservations.trial_credit", label: "Payable with trial credit", kind: FLAG },
+    ],
+  ],
+  [
     "Tax",
     [
       { path: "tax_name", label: "Name of the tax", kind: TEXT },
@@ -211,6 +235,12 @@ export const GROUPS: [Text, Setting[]][] = [
       { path: "minimum", label: "Minimum charge", kind: DURATION, hint: "Such as 2h, 90min or 1d 12h." },
       { path: "grace_max", label: "Longest grace period", kind: DURATION },
       { path: "stop_notice", label: "Notice before funds run out", kind: DURATION },
+      {
+        path: "service_notice",
+        label: "Notice of new prices for services",
+        kind: DURATION,
+        unset: "7 days by default",
+      },
       { path: "keep_unpaid", label: "Unpaid volumes kept for", kind: DURATION, unset: "No limit" },
     ],
   ],

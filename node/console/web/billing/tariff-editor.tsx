@@ -152,7 +152,7 @@ function Review({
       <Differences label={t("Changes")} now={pricing} later={request} />
       <p class="muted">
         {t(
-          "Existing leases and reservations keep their prices and tax rate. Invoice settings apply to the open month.",
+          "Leases keep their prices until they are renewed, services for the notice period, and reservations to their end. Invoice settings apply to the open month.",
         )}
       </p>
       {action.error && <Failure error={action.error} />}

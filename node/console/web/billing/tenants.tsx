@@ -1,7 +1,7 @@
 // All tenants, or with `?tenant=` one tenant's account.
 import type { JSX } from "preact";
 import type { Schemas } from "../api/client";
-import { money, number, rate } from "../format";
+import { money, number, rate, round } from "../format";
 import { link, parameter } from "../location";
 import { isOperator } from "../session";
 import { t } from "../text";
@@ -31,6 +31,21 @@ function Trust({ tenant: { trusted } }: { tenant: Tenant }): JSX.Element {
 function StatusBadge({ account }: Pick<Customer, "account">): JSX.Element {
   const blocked = account.status === "active" && isBlocked(account);
   return blocked ? <Badge tone="bad">exhausted</Badge> : <AccountStatus status={account.status} />;
+}
+
+function Balances({ account }: Pick<Customer, "account">): JSX.Element {
+  const held = round(account.held_micros ?? 0, account.currency);
+  return (
+    <>
+      <Balance micros={account.balance_micros} currency={account.currency} />
+      {held > 0 && <div class="muted">{t("{amount} held", { amount: money(held, account.currency) })}</div>}
+      {Object.entries(account.other_balances_micros).map(([currency, micros]) => (
+        <div key={currency}>
+          <Balance micros={micros} currency={currency} />
+        </div>
+      ))}
+    </>
+  );
 }
 
 function List(): JSX.Element {
@@ -90,14 +105,7 @@ function List(): JSX.Element {
               {
                 title: t("Balance"),
                 numeric: true,
-                cell: ({ account }) =>
-                  Object.entries({ [account.currency]: account.balance_micros, ...account.other_balances_micros }).map(
-                    ([currency, micros]) => (
-                      <div key={currency}>
-                        <Balance micros={micros} currency={currency} />
-                      </div>
-                    ),
-                  ),
+                cell: ({ account }) => <Balances account={account} />,
               },
             ]}
           />

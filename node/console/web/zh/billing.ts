@@ -375,8 +375,8 @@ export const billing = {
   "Nothing is converted. Prices keep their numbers in {currency}, and balances stay in the old currency. Models that the cluster lacks lose their prices.":
     "不会进行汇率换算。价格数值不变，改以 {currency} 计价；余额仍保留为原币种。集群中没有的型号，其价格将被删除。",
   "This discards the tariff scheduled for {time}.": "原定于 {time} 生效的价目表将被丢弃。",
-  "Existing leases and reservations keep their prices and tax rate. Invoice settings apply to the open month.":
-    "现有租约和预留沿用原价格及税率。账单设置自本月起生效。",
+  "Leases keep their prices until they are renewed, services for the notice period, and reservations to their end. Invoice settings apply to the open month.":
+    "租约在续期前、服务在通知期内、预留在到期前沿用原价格。账单设置自本月起生效。",
   "Keep editing": "继续编辑",
   "Save tariff": "保存价目表",
   "Nothing has changed.": "没有任何变更。",
@@ -475,4 +475,18 @@ export const billing = {
   Headline: "首页标语",
   "URL of your help pages": "帮助页面网址",
   "A new role revokes their tokens, including those of their scripts.": "更改角色将撤销其令牌，包括其脚本使用的令牌。",
+  "Held for commitments and running work": "为包期和运行中的任务预留",
+  "{amount} held": "已预留 {amount}",
+  "It holds no GPUs and is not billed. It resumes once the balance covers it and its GPUs are free.":
+    "暂停期间不占用 GPU，也不计费。余额充足且 GPU 空闲后将自动恢复。",
+  "Reservations and commitments": "预留与包期",
+  "Shortest reservation": "最短预留时长",
+  "1 minute; 1 day for self-service": "1 分钟；自助客户 1 天",
+  "Longest time ahead": "最长提前时间",
+  "90 days; 7 for self-service": "90 天；自助客户 7 天",
+  "Reservations per tenant": "每个租户的预留数",
+  "64; 4 for self-service": "64；自助客户 4",
+  "Payable with trial credit": "可用试用额度支付",
+  "Notice of new prices for services": "服务调价通知期",
+  "7 days by default": "默认 7 天",
 } as const;
