@@ -11,7 +11,7 @@ from cluster import Cluster, wait
 from customers import open_shop
 from tenancy import Tenant, await_sandboxes, configure
 from test_console import MARKUP, button
-from test_customers_business import browser, call, check_page, open_dialog, submit_dialog, visit  # noqa: F401
+from test_customers_business import browser, call, check_page, fill, open_dialog, submit_dialog, visit  # noqa: F401
 
 LOGO = """<svg xmlns="http://www.w3.org/2000/svg" width="96" height="32">
 <script>alert(1)</script><rect width="96" height="32" rx="8" style="fill: teal"/></svg>"""
@@ -228,3 +228,38 @@ def test_customers_get_the_storefronts_host_name(cluster):
     cluster.ok("storefront", "set", "--url", "https://localhost")
     assert names() == (host, host, f"localhost:443,{node}")
     cluster.ok("storefront", "set", "--url", "none")
+
+
+def test_held_funds_and_a_suspended_commitment_are_shown(visit, cluster):  # noqa: F811
+    tenant = Tenant(cluster, "committed")
+    cluster.ok("credit", "add", tenant.name, "200000", "--reference", "wire-2")
+    cluster.ok("credit", "limit", tenant.name, "prepaid")
+    page = visit("/commitments", tenant.token)
+    dialog = open_dialog(page, "Buy commitment")
+    expect(dialog).to_contain_text(re.compile("use the commitment automatically.*RTX 4090"))
+    dialog.get_by_label("I agree").check()
+    check_page(page, "buy")
+    button(dialog, "Buy commitment").click()
+    expect(page.get_by_text("in force")).to_be_visible()
+    page.goto("/#/usage")
+    # 730 hours at 70 % of 360, and 6 % tax.
+    expect(page.get_by_role("main")).to_contain_text(re.compile(r"Held for commitments and running work\$194,99"))
+    check_page(page, "held")
+    charge = {"kind": "adjustment", "amount_micros": 300_000 * 10**6, "reference": "debt"}
+    call(cluster, "POST", f"/tenants/{tenant.name}/transactions", charge)
+    page.goto("/#/commitments")
+    expect(page.get_by_role("main")).to_contain_text("suspendedIt holds no GPUs")
+    check_page(page, "suspended")
+
+
+def test_the_tariff_editor_sets_the_terms_of_reservations(visit, cluster):  # noqa: F811
+    page = visit("/prices/edit")
+    fill(page, {"Shortest reservation": "2h", "Reservations per": "3", "Notice of new": "14d"})
+    page.get_by_label("Payable with trial").select_option("on")
+    check_page(page, "terms")
+    for name in ("Review changes", "Save tariff"):
+        button(page, name).click()
+    expect(page.get_by_text("Tariff version")).to_be_visible()
+    policy = call(cluster, "GET", "/pricing")["policy"]
+    assert policy["reservations"] == {"shortest": 7_200_000, "per_tenant": 3, "trial_credit": True}
+    assert policy["service_notice"] == 14 * 86_400_000
