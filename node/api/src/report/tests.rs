@@ -447,13 +447,12 @@ async fn days_and_resources_add_up_to_the_month() {
     let first = rental.lease("blue", None, 1);
     rental.advance(86_400);
     let second = rental.lease("blue", None, 2);
+    let days = [("01", first), ("02", second)].map(|(day, lease)| (day, lease, rental.charged(lease)));
     let month = rental.next_month();
     let report = rental.json("/v1/usage?tenant=blue&month=last&by=day,resource").await;
     let rows = report["rows"].as_array().unwrap().iter();
     assert_eq!(
         Vec::from_iter(rows.map(|row| json!([row["group"], row["amount_micros"]]))),
-        [("01", first), ("02", second)].map(|(day, lease)| {
-            json!([{ "day": format!("{month}-{day}"), "resource": lease }, rental.charged(lease)])
-        })
+        days.map(|(day, lease, micros)| json!([{ "day": format!("{month}-{day}"), "resource": lease }, micros]))
     );
 }

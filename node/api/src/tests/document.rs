@@ -133,6 +133,7 @@ fn sample_request(method: &str, path: &str, lease: LeaseId, lease_to_delete: Lea
         ("put", "/v1/tenants/{tenant}/limits") => Some(json!({ "models": { "h100": 4 }, "micros_per_hour_max": null })),
         ("put", "/v1/tenants/{tenant}/status") => Some(json!({ "status": "suspended" })),
         ("put", "/v1/tenants/{tenant}/contact") => Some(json!({ "email": "blue@example.com" })),
+        ("put", "/v1/storefront/branding") => Some(json!({ "headline": "GPUs" })),
         ("put", "/v1/tenants/{tenant}/address") => Some(json!({ "address": "Blue Ltd" })),
         ("put", "/v1/tenants/{tenant}/budget" | "/v1/tenants/{tenant}/credit-limit") => {
             Some(json!({ "amount_micros": 5 }))
@@ -360,6 +361,8 @@ fn fails(method: &str, path: &str) -> bool {
 async fn every_response_matches_the_openapi_document() {
     let (world, lease, lease_to_delete) = populated_world().await;
     let arrays = [array(&world, false), array(&world, true), array(&world, true)];
+    let png = serde_json::from_value(json!({ "logo": "iVBORw==" })).unwrap();
+    world.operate(holdfast_proto::customer::CustomerAction::SetBranding(png).into());
     let http = world.http();
     let document: Value = http
         .get(world.url("/openapi.json"))

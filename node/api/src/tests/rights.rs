@@ -43,6 +43,8 @@ fn example_path(path: &str) -> String {
         .replace("{node}", "n1")
         .replace("{gpu}", "GPU-01010101-0101-0101-0101-010101010101")
         .replace("{token}", "tok-0000000000000001")
+        // A tenant may remove only its own budget, and that request has no body to fail on first.
+        .replace("{tenant}/budget", "default/budget")
         .replace("{tenant}", "blue")
         .replace("{name}", "invoices")
         .replace("{webhook}", "hooks")
