@@ -444,15 +444,51 @@ async fn imported_records_make_one_bill_and_an_invoice_without_tax() {
 #[tokio::test]
 async fn days_and_resources_add_up_to_the_month() {
     let rental = Rental::start(|_| {}).await;
-    let first = rental.lease("blue", None, 1);
-    rental.advance(86_400);
-    let second = rental.lease("blue", None, 2);
-    let days = [("01", first), ("02", second)].map(|(day, lease)| (day, lease, rental.charged(lease)));
+    let days = [("01", 1), ("02", 2)].map(|(day, devices)| {
+        let lease = rental.lease("blue", None, devices);
+        let micros = rental.charged(lease);
+        rental.advance(86_400);
+        (day, lease, micros)
+    });
     let month = rental.next_month();
     let report = rental.json("/v1/usage?tenant=blue&month=last&by=day,resource").await;
     let rows = report["rows"].as_array().unwrap().iter();
     assert_eq!(
         Vec::from_iter(rows.map(|row| json!([row["group"], row["amount_micros"]]))),
         days.map(|(day, lease, micros)| json!([{ "day": format!("{month}-{day}"), "resource": lease }, micros]))
+    );
+}
+
+#[tokio::test]
+async fn sla_and_lost_work_credits_are_reported_apart() {
+    let rental = Rental::before_billing().await;
+    let month = Month(Month::of(Timestamp(rental.0.wall_ms())).0 - 1);
+    let item = Item {
+        subject: Subject::Lease(LeaseId::from_index(1)),
+        ..Item::account(name("blue"), "USD".to_owned())
+    };
+    let credit = |kind, micros| Record::Entry(Entry::new(item.clone(), month, kind, month.start(), 0, micros));
+    let mut records = vec![
+        credit(Kind::SlaCredit, -45_350_000),
+        credit(Kind::LostWorkCredit, -43_890_000),
+    ];
+    let (uptime, bill) = (Uptime::default(), None);
+    records.push(Record::Lease(LeaseMonth {
+        item,
+        month,
+        uptime,
+        bill,
+    }));
+    rental.upgrade_with(records);
+    let row = rental.json("/v1/sla?month=last").await["leases"][0].take();
+    assert!(
+        row["credit_micros"] == 89_240_000 && row["lost_work_micros"] == 43_890_000,
+        "{row}"
+    );
+    let table = rental.text("/v1/sla?month=last&format=table").await;
+    let words = Vec::from_iter(table.split_whitespace());
+    assert!(
+        table.contains("SLA CREDIT  LOST-WORK CREDIT") && words.ends_with(&["45.35", "USD", "43.89", "USD"]),
+        "{table}"
     );
 }
