@@ -16,6 +16,7 @@ use crate::billing::runtime::{RankReport, RunTime};
 use crate::billing::terms::Repricing;
 use crate::check::CheckResult;
 use crate::checkpoint::{CheckpointSet, OutputHistory};
+use crate::customer::branding::Branding;
 use crate::customer::mail::{Contact, Mail, MailId};
 use crate::customer::member::Membership;
 use crate::customer::payment::OnlinePayment;
@@ -306,6 +307,8 @@ fields! {
     repricings: Vec<Repricing> = version::RELEASE_0_4;
     /// Lease: the version of the tariff that has replaced that of its request.
     tariff: u32 = version::RELEASE_0_4;
+    /// Cluster: the storefront's logo, headline and help link.
+    branding: Box<Branding> = version::RELEASE_0_4;
 }
 
 impl Fields {

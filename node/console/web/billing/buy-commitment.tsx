@@ -3,7 +3,7 @@ import type { JSX } from "preact";
 import { useRef, useState } from "preact/hooks";
 import { api, body, type Schemas } from "../api/client";
 import { useQuery } from "../api/query";
-import { money, rate, time } from "../format";
+import { gpuName, money, rate, time } from "../format";
 import { useIdempotentRequest } from "../leases/once";
 import { GPUS_MAX, parseName } from "../leases/order";
 import { parseCount } from "../leases/parse";
@@ -91,13 +91,14 @@ function Inputs({ models, terms, quoteRef }: Props & { quoteRef: { current?: Quo
   });
   return (
     <>
+      <p class="muted">{t("Your workspaces, jobs and services on this GPU model use the commitment automatically.")}</p>
       <TenantField value={draft.tenant} none={t("Default")} change={(tenant) => setDraft({ ...draft, tenant })} />
       <div class="launch-fields">
         <Field label={t("GPU model")}>
           <select {...bind("model")}>
             {models.map((model) => (
               <option key={model} value={model}>
-                {model.toUpperCase()}
+                {gpuName(model)}
               </option>
             ))}
           </select>

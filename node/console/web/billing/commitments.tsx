@@ -3,7 +3,7 @@ import type { JSX } from "preact";
 import { useState } from "preact/hooks";
 import { api, body, type Schemas } from "../api/client";
 import { useQuery } from "../api/query";
-import { duration, money, rate, round, time } from "../format";
+import { duration, gpuCount, money, rate, round, time } from "../format";
 import { link } from "../location";
 import { LeaseLinks } from "../operator/parts";
 import { isAdmin, isOperator, mayRent, seesAllTenants } from "../session";
@@ -58,7 +58,7 @@ function Cancel(props: Props): JSX.Element {
   };
   return (
     <DialogButton label={t("End early")} title={label ?? id} look="small danger" submit={submit}>
-      <p>{t("This frees its GPUs and cannot be undone. Release its leases first.")}</p>
+      <p>{t("This frees its GPUs and cannot be undone. Stop what runs on it first.")}</p>
       <Fee {...props} />
     </DialogButton>
   );
@@ -68,7 +68,9 @@ function Commitment(props: Props): JSX.Element {
   const { id, label, tenant, devices, models, months, currency, leases, from_ms, until_ms, ...rest } =
     props.reservation;
   const begun = Boolean(rest.so_far_micros) || from_ms <= Date.now();
-  const status = rest.members.length ? (
+  const status = rest.suspended ? (
+    <Badge tone="bad">suspended</Badge>
+  ) : rest.members.length ? (
     <Badge tone={begun ? "good" : "busy"}>{begun ? "in force" : "upcoming"}</Badge>
   ) : (
     <Badge tone="bad">no GPUs available</Badge>
@@ -76,22 +78,27 @@ function Commitment(props: Props): JSX.Element {
   const launch = link("/launch", { model: models[0], plan: "reserved", tenant: seesAllTenants() ? tenant : "" });
   return (
     <Card title={label ?? id} actions={status}>
+      {rest.suspended && (
+        <p class="callout warn">
+          {t("It holds no GPUs and is not billed. It resumes once the balance covers it and its GPUs are free.")}
+        </p>
+      )}
       <Facts
         list
         items={[
           seesAllTenants() && [t("Tenant"), tenant],
-          [t("GPUs"), `${devices} × ${models.join(" / ").toUpperCase() || "GPU"}`],
+          [t("GPUs"), gpuCount(devices, models)],
           [t("Duration"), months ? t("{months}-month commitment", { months }) : duration(until_ms - from_ms)],
           [t("Begins"), time(from_ms)],
           [t("Ends"), time(until_ms)],
           [t("Rate"), rate(rest.micros_per_hour, currency)],
           [t("Cost so far"), money(rest.so_far_micros, currency)],
           [t("Total"), money(rest.total_micros ?? 0, currency)],
-          [t("Leases"), leases.length ? <LeaseLinks ids={leases} /> : t("None")],
+          [t("Running on it"), leases.length ? <LeaseLinks ids={leases} /> : t("None")],
         ]}
       />
       <div class="row end">
-        {mayRent() && begun && (
+        {mayRent() && begun && !rest.suspended && (
           <a class="button small" href={launch}>
             {t("New lease")}
           </a>

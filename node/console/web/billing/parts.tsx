@@ -74,6 +74,11 @@ export function monthName(
     : month;
 }
 
+/** Names a date such as `2027-01-15`. */
+export function dayName(date: string, options: Intl.DateTimeFormatOptions = { month: "long", day: "numeric" }): string {
+  return new Date(`${date}T00:00Z`).toLocaleDateString(language.value, { ...options, timeZone: "UTC" });
+}
+
 /** The last twelve months in UTC, oldest first. */
 export function lastYear(): string[] {
   const now = new Date();

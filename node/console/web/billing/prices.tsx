@@ -3,7 +3,7 @@ import type { ComponentChildren, JSX } from "preact";
 import { amountText, parseAmount } from "../amount";
 import { api, body, type Schemas } from "../api/client";
 import { useQuery } from "../api/query";
-import { money, time } from "../format";
+import { gpuName, money, time } from "../format";
 import { link, parameter, setParameters } from "../location";
 import { isOperator } from "../session";
 import { t } from "../text";
@@ -38,7 +38,7 @@ function EditPrices({ pricing: { tariff, scheduled }, model, done }: Props & { m
   return (
     <DialogButton
       label={t(model ? "Edit" : "Add model")}
-      title={model ?? t("New GPU model")}
+      title={model ? gpuName(model) : t("New GPU model")}
       look={model ? "small" : ""}
       submit={submit}
     >
@@ -148,13 +148,16 @@ function PriceList({ pricing, done }: Props): JSX.Element {
       </div>
       <PagedTable
         label={t("Prices")}
-        rows={filterBySearch(models, (model) => model)}
+        rows={filterBySearch(models, (model) => `${model} ${gpuName(model)}`)}
         rowKey={(model) => model}
         filters={parameter("q")}
         limit={8}
         empty={t("No model matches.")}
         columns={[
-          { title: t("GPU model"), cell: (model) => (installed.has(model) ? <strong>{model}</strong> : model) },
+          {
+            title: t("GPU model"),
+            cell: (model) => (installed.has(model) ? <strong>{gpuName(model)}</strong> : gpuName(model)),
+          },
           ...PLANS.map(([plan, title]) => ({
             title: t(title),
             numeric: true,
