@@ -2,24 +2,9 @@
 import assert from "node:assert/strict";
 import { execFileSync } from "node:child_process";
 import { test } from "node:test";
-import { fileURLToPath } from "node:url";
-import { buildSync } from "esbuild";
+import { load } from "./load.mjs";
 
-const { outputFiles } = buildSync({
-  stdin: {
-    contents: ["parse", "order", "log-buffer", "phases"].map((name) => `export * from "./${name}";`).join(""),
-    resolveDir: fileURLToPath(new URL("../web/leases", import.meta.url)),
-  },
-  // What web/preferences.ts reads when it loads.
-  banner: {
-    js: `const navigator = { language: "en" }, localStorage = { getItem() {} }, matchMedia = () => ({}),
-      document = { documentElement: { setAttribute() {} } };`,
-  },
-  bundle: true,
-  format: "esm",
-  write: false,
-});
-const web = await import(`data:text/javascript,${encodeURIComponent(outputFiles[0].text)}`);
+const web = await load("leases/parse", "leases/order", "leases/log-buffer", "leases/phases");
 
 test("durations are read as people write them", () => {
   for (const text of ["90m", "90 min", "1.5H", "1h30m", "1 hour, and 30 minutes", "01:30:00", "0-1:30", "１小时30分钟"])

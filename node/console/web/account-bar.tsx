@@ -3,9 +3,11 @@ import type { JSX } from "preact";
 import { api } from "./api/client";
 import { useAction } from "./api/query";
 import { Balance } from "./billing/parts";
-import { account } from "./home/funds";
+import { money } from "./format";
+import { account, held } from "./home/funds";
 import { language, theme } from "./preferences";
 import { isAdmin, session } from "./session";
+import { HelpLink } from "./storefront/brand";
 import { roleName, SwitchTenant, useProfile } from "./team/profile";
 import { t } from "./text";
 import { Failure, TopUpLink } from "./ui/states";
@@ -55,9 +57,16 @@ export function AccountBar(): JSX.Element {
           <span class="muted">{t("Balance")}</span>
         </p>
       )}
+      {funds && held(funds) > 0 && (
+        <p class="funds" title={t("The part of the balance that is held for commitments and running work.")}>
+          <strong>{money(held(funds), funds.currency)}</strong>
+          <span class="muted">{t("of it held")}</span>
+        </p>
+      )}
       <div class="row settings">
         {isAdmin() && <TopUpLink />}
         {profile && <SwitchTenant tenants={profile.tenants} />}
+        <HelpLink />
         <Preferences />
         <button type="button" class="small" onClick={() => action.run(signOut)}>
           {t("Sign out")}

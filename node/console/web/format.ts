@@ -45,8 +45,16 @@ export function runningTotal(currency: string): (micros: number) => number {
   };
 }
 
+/** The exact rate, for quotes and bills. */
 export function rate(microsPerHour: number, currency: string): string {
   return t("{amount}/h", { amount: money(microsPerHour, currency, true) });
+}
+
+/** A rate for a price tag, rounded up to the currency's minor unit. A small one keeps two significant digits. */
+export function price(microsPerHour: number, currency: string): string {
+  const digits = String(Math.ceil(microsPerHour)).length;
+  const unit = 10 ** Math.max(0, Math.min(6 - decimals(currency), digits - 2));
+  return rate(Math.ceil(microsPerHour / unit) * unit, currency);
 }
 
 export function time(ms: number, timeZone?: string): string {
@@ -77,7 +85,52 @@ export function duration(ms: number): string {
   return part(Math.floor(ms / large[1]), large[0]) + (rest ? ` ${part(rest, small[0])}` : "");
 }
 
+/** In binary units, as quotas and the CLI have them. */
 export function bytes(count: number): string {
   const power = Math.min(4, Math.floor(Math.log2(Math.max(1, count)) / 10));
   return `${number(count / 1024 ** power, { maximumFractionDigits: 1 })} ${["B", "KiB", "MiB", "GiB", "TiB"][power]}`;
+}
+
+/** In decimal units, as storage is priced. */
+export function size(bytes: number): string {
+  const rounded = Number(bytes.toPrecision(3));
+  const power = Math.min(4, Math.floor(Math.log10(Math.max(1, rounded)) / 3));
+  return `${number(rounded / 1000 ** power, { maximumFractionDigits: 1 })} ${["B", "kB", "MB", "GB", "TB"][power]}`;
+}
+
+/** System memory as it is sold, where a GB is 1,024 MB. */
+export function memory(mib: number): string {
+  return mib < 1_024 ? `${number(mib)} MB` : `${number(Math.round(mib / 1_024))} GB`;
+}
+
+/** GPU memory as its maker states it. The driver reports a little less, and with ECC on GDDR memory 1/16 less. */
+export function gpuMemory(mib: number): string {
+  const withEcc = (mib * 16) / 15;
+  const isEcc = Math.abs(withEcc - Math.round(withEcc / 8_192) * 8_192) < 64;
+  return memory(mib < 1_024 ? mib : isEcc ? withEcc : Math.ceil(mib / 1_024) * 1_024);
+}
+
+export function cores(milli: number): string {
+  return number(milli / 1_000, milli < 1_000 ? { maximumSignificantDigits: 1 } : { maximumFractionDigits: 0 });
+}
+
+const SPELLINGS = ["Ti", "PCIe", "Ada", "Laptop", "Quadro", "Blackwell", "Server", "Workstation", "Max", "HBM3e"];
+
+/** A model as its maker writes it: `rtx4070-ti` is RTX 4070 Ti, and `a100-1g-10gb` is A100 1g.10gb. */
+export function gpuName(model: string): string {
+  const spell = (part: string): string =>
+    /^\d+g\./.test(part)
+      ? part
+      : (SPELLINGS.find((known) => known.toLowerCase() === part) ??
+        part.toUpperCase().replace(/^([RG]TX)(?=\d)|^(\d+)(?=GB$)/, "$& "));
+  return model
+    .replace(/\b(\d+g)-(\d+gb)\b/, "$1.$2")
+    .split("-")
+    .map(spell)
+    .join(" ");
+}
+
+/** Such as `8 × H100`, or `1 × A100 / H100` for either model. */
+export function gpuCount(count: number | string, models: string[]): string {
+  return `${count} × ${models.map(gpuName).join(" / ") || "GPU"}`;
 }

@@ -7,7 +7,12 @@ function current(): URL {
 
 /** Keeps the URL across a visit to the identity provider, so that a link from an email still leads to its page. */
 export function rememberUrl(): void {
-  if (current().pathname !== "/") sessionStorage.setItem("address", location.hash);
+  if (current().pathname !== "/") continueAt(location.hash);
+}
+
+/** Opens this `href` after a visit to the identity provider. */
+export function continueAt(href: string): void {
+  sessionStorage.setItem("address", href);
 }
 
 const remembered = sessionStorage.getItem("address");

@@ -24,6 +24,7 @@ import { NodePage } from "./operator/node";
 import { Queue } from "./operator/queue";
 import { Raft } from "./operator/raft";
 import { Utilization } from "./operator/utilization";
+import { Rent } from "./rent/rent";
 import { CreateService } from "./services/create";
 import { Services } from "./services/list";
 import { Service } from "./services/service";
@@ -40,44 +41,46 @@ export interface Route {
   /** A path that ends in a slash passes the rest of the URL path as `id`. */
   path: string;
   view: ComponentType<{ id: string }>;
-  menu?: [group: Text, title: Text];
+  /** Operators have more pages, in other groups. */
+  menu?: [group: Text, title: Text, operatorsGroup?: Text];
   allowed?: () => boolean;
 }
 
 const seesInvoices = (): boolean => !isMember();
 
 export const ROUTES: Route[] = [
-  { path: "/gpus", view: Available, menu: ["Rent", "Available GPUs"] },
-  { path: "/workspaces", view: Workspaces, menu: ["Rent", "Workspaces"] },
-  { path: "/workspaces/", view: Workspace },
+  { path: "/rent", view: Rent, menu: ["Rent", "Rent a GPU"], allowed: mayRent },
   { path: "/launch", view: Launch, menu: ["Rent", "Launch"], allowed: mayRent },
-  { path: "/leases", view: Leases, menu: ["Rent", "Leases"] },
+  { path: "/gpus", view: Available, menu: ["Rent", "Available GPUs"] },
+  { path: "/prices", view: Prices, menu: ["Shop", "Prices"], allowed: seesAllTenants },
+  { path: "/prices/edit", view: TariffEditor, allowed: isOperator },
+  { path: "/storefront", view: Storefront, menu: ["Shop", "Storefront"], allowed: isOperator },
+  { path: "/commitments", view: Commitments, menu: ["Rent", "Commitments", "Shop"] },
+  { path: "/workspaces", view: Workspaces, menu: ["Workloads", "Workspaces"] },
+  { path: "/workspaces/", view: Workspace },
+  { path: "/leases", view: Leases, menu: ["Workloads", "Leases"] },
   { path: "/leases/", view: Lease },
-  { path: "/services", view: Services, menu: ["Rent", "Services"] },
+  { path: "/services", view: Services, menu: ["Workloads", "Services"] },
   { path: "/services/", view: Service },
   { path: "/new-service", view: CreateService, allowed: mayRent },
-  { path: "/commitments", view: Commitments, menu: ["Rent", "Commitments"] },
+  { path: "/tenants", view: Tenants, menu: ["Business", "Tenants"], allowed: seesAllTenants },
+  { path: "/revenue", view: Revenue, menu: ["Business", "Revenue"], allowed: seesAllTenants },
   { path: "/top-up", view: TopUp, menu: ["Account", "Top up"], allowed: () => isAdmin() && !seesAllTenants() },
-  { path: "/usage", view: Usage, menu: ["Account", "Usage"] },
-  { path: "/invoices", view: Invoices, menu: ["Account", "Invoices"], allowed: seesInvoices },
+  { path: "/usage", view: Usage, menu: ["Account", "Usage", "Business"] },
+  { path: "/invoices", view: Invoices, menu: ["Account", "Invoices", "Business"], allowed: seesInvoices },
   { path: "/invoices/", view: Invoice, allowed: seesInvoices },
-  { path: "/availability", view: Availability, menu: ["Account", "Availability"], allowed: seesInvoices },
+  { path: "/availability", view: Availability, menu: ["Account", "Availability", "Business"], allowed: seesInvoices },
   { path: "/members", view: Members, menu: ["Team", "Members"], allowed: isAdmin },
   { path: "/tokens", view: Tokens, menu: ["Team", "Tokens"], allowed: mayRent },
   { path: "/secrets", view: Secrets, menu: ["Team", "Secrets"], allowed: mayRent },
-  { path: "/fleet", view: Fleet, menu: ["Operate", "Fleet"], allowed: seesAllTenants },
+  { path: "/fleet", view: Fleet, menu: ["Hardware", "Fleet"], allowed: seesAllTenants },
   { path: "/nodes/", view: NodePage, allowed: seesAllTenants },
   { path: "/gpus/", view: Gpu, allowed: seesAllTenants },
-  { path: "/health", view: Health, menu: ["Operate", "Health"], allowed: seesAllTenants },
-  { path: "/utilization", view: Utilization, menu: ["Operate", "GPU utilization"], allowed: seesAllTenants },
-  { path: "/raft", view: Raft, menu: ["Operate", "Raft"], allowed: seesAllTenants },
-  { path: "/queue", view: Queue, menu: ["Operate", "Queue"], allowed: seesAllTenants },
-  { path: "/tenants", view: Tenants, menu: ["Business", "Tenants"], allowed: seesAllTenants },
-  { path: "/prices", view: Prices, menu: ["Business", "Prices"], allowed: seesAllTenants },
-  { path: "/prices/edit", view: TariffEditor, allowed: isOperator },
-  { path: "/revenue", view: Revenue, menu: ["Business", "Revenue"], allowed: seesAllTenants },
+  { path: "/health", view: Health, menu: ["Hardware", "Health"], allowed: seesAllTenants },
+  { path: "/utilization", view: Utilization, menu: ["Hardware", "GPU utilization"], allowed: seesAllTenants },
+  { path: "/raft", view: Raft, menu: ["System", "Raft"], allowed: seesAllTenants },
+  { path: "/queue", view: Queue, menu: ["Workloads", "Queue"], allowed: seesAllTenants },
   { path: "/payments", view: Payments, menu: ["Business", "Online payments"], allowed: isOperator },
-  { path: "/storefront", view: Storefront, menu: ["Business", "Storefront"], allowed: isOperator },
-  { path: "/events", view: Events, menu: ["Operate", "Events"], allowed: seesAllTenants },
-  { path: "/audit", view: Audit, menu: ["Operate", "Audit log"], allowed: isOperator },
+  { path: "/events", view: Events, menu: ["System", "Events"], allowed: seesAllTenants },
+  { path: "/audit", view: Audit, menu: ["System", "Audit log"], allowed: isOperator },
 ];

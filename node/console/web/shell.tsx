@@ -13,7 +13,8 @@ import { Menu } from "./menu";
 import { ROUTES, type Route } from "./pages";
 import { seesAllTenants } from "./session";
 import { SignInOutcome } from "./sign-in";
-import { brand, loadStorefront } from "./storefront/public";
+import { Brand } from "./storefront/brand";
+import { loadStorefront } from "./storefront/public";
 import { t } from "./text";
 import { Page } from "./ui/layout";
 import { Empty } from "./ui/states";
@@ -61,7 +62,7 @@ export function Shell(): JSX.Element {
         </button>
         <div class="row spread">
           <a class="brand" href={link("/")}>
-            {brand()}
+            <Brand />
           </a>
           <button type="button" class="small toggle" aria-expanded={open} onClick={() => setOpen(!open)}>
             {t("Menu")}

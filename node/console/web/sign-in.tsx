@@ -6,6 +6,7 @@ import { Preferences } from "./account-bar";
 import { ApiError, api, body, sessionError } from "./api/client";
 import { useAction, useQuery } from "./api/query";
 import { parameter, rememberUrl } from "./location";
+import { Brand } from "./storefront/brand";
 import { Landing } from "./storefront/landing";
 import { brand, loadStorefront, signInLink, storefront } from "./storefront/public";
 import { t } from "./text";
@@ -102,7 +103,11 @@ export function SignIn(): JSX.Element {
   if (page && !needsLink && (page.models.length || page.sign_up !== "off")) {
     const hasApplied = ["sign-up-pending", "sign-up-rejected"].includes(parameter("code"));
     return (
-      <Landing page={page} offersSignUp={Boolean(provider) && page.sign_up !== "off" && !hasApplied}>
+      <Landing
+        page={page}
+        hasProvider={Boolean(provider)}
+        offersSignUp={Boolean(provider) && page.sign_up !== "off" && !hasApplied}
+      >
         <div class="card stack">
           <h2>{title}</h2>
           <Methods provider={provider} isPublic />
@@ -113,7 +118,9 @@ export function SignIn(): JSX.Element {
   return (
     <main class="gate">
       <div class="card stack">
-        <h1 class="brand">{title}</h1>
+        <h1 class="brand">
+          <Brand text={title} />
+        </h1>
         {needsLink ? <p>{t("Run holdfast console for a new link.")}</p> : <Methods provider={provider} />}
       </div>
       <Preferences />

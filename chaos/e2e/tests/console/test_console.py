@@ -102,6 +102,7 @@ def test_a_recipe_fills_the_launch_form(page):
     sign_in_as(page, "member")
     page.get_by_role("navigation").get_by_role("link", name="Launch").click()
     page.get_by_role("combobox", name="Recipe").select_option("lammps")
+    page.get_by_text("Equivalent command").click()
     expect(
         page.get_by_text(re.compile(r"^holdfast lease create 2xh100 .*--nodes 2 .*--mpi .*mpirun lmp", re.S))
     ).to_be_visible()
@@ -119,6 +120,7 @@ def test_a_tenant_launches_watches_a_failover_and_opens_the_invoice(page, cluste
     for name, value in [("Number of GPUs", "2"), ("Duration", "1h"), ("Name", "tune"), ("Command", command)]:
         page.get_by_role("textbox", name=name, exact=True).fill(value)
     expect(page.get_by_text("Would start now")).to_be_visible()
+    page.get_by_text("Equivalent command").click()
     expect(page.get_by_text(re.compile(r"^holdfast .*2xh100.*--name tune"))).to_be_visible()
     findings = audit_page(page, "launch")
     button(page, "Launch").click()
@@ -141,20 +143,20 @@ def test_a_tenant_launches_watches_a_failover_and_opens_the_invoice(page, cluste
     lost.power_off()
     expect(page.get_by_role("list", name="Interruptions")).to_contain_text(f"Failover from {lost.name}")
     expect(tab(page, "Logs")).to_contain_text("epoch=2")
-    expect(page.get_by_label("Lease status")).to_have_text("running")
+    expect(page.get_by_label("Job status")).to_have_text("running")
     lost.start()
     tab(page, "Timeline")
     findings += audit_page(page, "lease")
 
     button(page, "Release").click()
     button(page.get_by_role("dialog"), "Release").click()
-    expect(page.get_by_label("Lease status")).to_have_text("released")
+    expect(page.get_by_label("Job status")).to_have_text("released")
 
     page.get_by_role("link", name="Invoices").click()
     page.get_by_role("link", name=re.compile(r"^\w+ 20\d\d$")).first.click()
     page.get_by_role("button", name=f"Explain {lease}, GPU time").first.click()
     button(page, "Show events").first.click()
-    expect(page.get_by_role("region", name="Events behind the charge")).to_contain_text("Lease charged")
+    expect(page.get_by_role("region", name="Events behind the charge")).to_contain_text("Job charged")
     findings += audit_page(page, "invoice")
     assert findings == []
     assert page.evaluate("window.notReloaded")
@@ -187,7 +189,7 @@ def test_one_tenant_sees_nothing_of_another(page, cluster):
             assert not re.search(rf"blue|classified|member@|{hidden}\b", response.text(), re.IGNORECASE), url
 
     page.goto(f"/#/leases/{hidden}")
-    expect(page.get_by_role("main")).to_contain_text(re.compile("not exist|no lease|not found", re.IGNORECASE))
+    expect(page.get_by_role("main")).to_contain_text(re.compile("not exist|no job|not found", re.IGNORECASE))
     page.goto("/#/fleet")
     expect(page.get_by_role("heading", name="Page not found")).to_be_visible()
 
@@ -197,7 +199,8 @@ def test_every_page_is_accessible_and_shows_markup_as_text(page, cluster):
     cluster.lease(["sleep", "600"], "--name", "waits", "--nodes", 3, gpus="24xh100")
     sign_in(page, cluster.token("operator", "--note", MARKUP))
     gpu = cluster.json("gpus")["gpus"][0]["id"]
-    paths = [link.get_attribute("href") for link in page.get_by_role("navigation").get_by_role("link").all()]
+    links = page.get_by_role("navigation").get_by_role("link", include_hidden=True)
+    paths = [link.get_attribute("href") for link in links.all()]
     findings, showing = [], set()
     for path in [*paths, "#/nodes/n0", f"#/gpus/{gpu}"]:
         name = path.removeprefix("#/").replace(gpu, "one").replace("/", "-")

@@ -54,7 +54,7 @@ def test_an_array_is_followed_released_and_rerun(page, cluster):
     cells = page.get_by_role("list", name="Tasks").get_by_role("listitem")
     expect(cells.nth(10)).to_contain_text(f"10 runningLR={MARKUP}SEED=3")
     expect(page.get_by_role("tab")).to_have_text(["Tasks", "Cost", "Details"])
-    expect(button(page, "Renew")).to_have_count(0)
+    expect(button(page, "Extend")).to_have_count(0)
     findings += audit_page(page, "array-grid")
     button(page, "waiting 1").focus()
     for key in ("Tab", "ArrowDown", "ArrowRight", "ArrowUp", "Enter"):
@@ -78,7 +78,7 @@ def test_an_array_is_followed_released_and_rerun(page, cluster):
     expect(page.get_by_text("Total so far")).to_be_visible()
     findings += audit_page(page, "array-cost")
     cluster.ok("release", array)
-    expect(page.get_by_label("Lease status")).to_have_text("released")
+    expect(page.get_by_label("Job status")).to_have_text("released")
 
     page.goto(f"/#/leases/{best}")
     expect(page.get_by_text(f"Ended: its dependency lr ({array}) was released")).to_be_visible()

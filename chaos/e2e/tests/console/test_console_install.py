@@ -54,7 +54,7 @@ def test_the_api_and_an_invitation_have_the_command(cluster):
 
 @pytest.mark.parametrize("locale", TEXTS)
 @pytest.mark.parametrize("is_configured", [True, False])
-def test_a_renter_starts_with_the_client(browser, cluster, locale, is_configured):
+def test_a_renter_finds_the_client(browser, cluster, locale, is_configured):
     title, downloads, ask = TEXTS[locale]
     page = new_page(browser, cluster.nodes[0 if is_configured else 1], locale)
 
@@ -72,7 +72,8 @@ def test_a_renter_starts_with_the_client(browser, cluster, locale, is_configured
     check("sign-in")
     page.locator("input[type=password]").fill(cluster.token("tenant", "--tenant", "blue"))
     page.locator("input[type=password]").press("Enter")
-    expect(page.get_by_role("heading", name=title)).to_be_visible()
+    page.get_by_role("navigation").wait_for()
+    page.get_by_text(title).click()
     check("home")
     page.goto("/#/tokens")
     expect(page.get_by_role("heading", level=1)).to_have_text(re.compile("Tokens|令牌"))

@@ -8,6 +8,7 @@ import random
 import re
 import shlex
 import shutil
+import tarfile
 import tempfile
 import time
 from contextlib import ExitStack
@@ -30,9 +31,10 @@ QUICK = bool(os.environ.get("HOLDFAST_QUICK"))
 # A B200 uses up a small balance in seconds.
 TARIFF = """
 currency = "CNY"
-gpus = { h100 = { on_demand = 18.80, spot = 7.50 }, a100 = 9.60, b200 = 123456 }
+gpus = { h100 = { on_demand = 18.80, spot = 7.50 }, a100 = 9.60, b200 = 123456, rtx4090 = 2.905 }
 commitments = { 1 = "30%", 12 = "40%" }
 tax = { name = "VAT", rate = "6%", included = true }
+fees = { storage_per_gb_month = 0.7 }
 new_tenants = { devices = 4, trial_credit = 5 }
 """
 CHINESE = {
@@ -40,6 +42,21 @@ CHINESE = {
     for file in sorted((CONSOLE / "web/zh").iterdir())
     for quoted, bare, text in re.findall(r'^  (?:"(.+?)"|(\w+)):\s+"(.*)",$', file.read_text(), re.MULTILINE)
 }
+# IDs such as lease-7 and commands keep their spelling.
+INTERNAL = re.compile(r"\b(?:lease[sd]?|tenants?|placed|placements?|goodput|tariff)\b(?!-\d)|租约|租户", re.IGNORECASE)
+READABLE_TEXT = """() => {
+    const copy = document.body.cloneNode(true);
+    for (const code of copy.querySelectorAll("code, pre")) code.remove();
+    const walker = document.createTreeWalker(copy, NodeFilter.SHOW_TEXT), texts = [document.title];
+    while (walker.nextNode()) texts.push(walker.currentNode.data);
+    for (const name of ["aria-label", "placeholder", "title"])
+        for (const one of copy.querySelectorAll(`[${name}]`)) texts.push(one.getAttribute(name));
+    return texts;
+}"""
+RECORD_INPUT = """() => {
+    window.inputs = [];
+    for (const type of ["click", "keydown", "beforeinput"]) addEventListener(type, () => inputs.push(type), true);
+}"""
 
 
 def offer_jupyter(cluster, directory):
@@ -63,14 +80,14 @@ def site(tmp_path_factory):
         programs = Path(enter(tempfile.TemporaryDirectory(prefix="hf-jupyter-", dir="/opt")))
         site.smtp, site.stripe = enter(SmtpServer()), enter(StripeMock())
         toml = f"""
-            devices = {{ cpu_milli = 192000, memory_mib = 1572864 }}
+            devices = {{ cpu_milli = 190000, memory_mib = 1572864 }}
             workloads.scratch_mib = 500
             {links.settings(site)}
             [payments]
             max = 500000
         """
         site.shop = enter(
-            open_shop(toml + site.stripe.config(site.root) + site.smtp.section(), gpus="8xh100,2xa100,2xb200")
+            open_shop(toml + site.stripe.config(site.root) + site.smtp.section(), gpus="8xh100,2xa100,2xb200,2xrtx4090")
         )
         cluster = site.shop.cluster
         site.node = site.stripe.endpoint = cluster.nodes[0]
@@ -127,6 +144,22 @@ class Visitor:
         self.errors += audit_page(self.page, f"{name}-{self.language}")
         expect(self.page.locator("img, b")).to_have_count(0)
 
+    def reads_plain_words(self):
+        expect(self.page.locator(".loading")).to_have_count(0)
+        self.errors += [(self.page.url, text) for text in self.page.evaluate(READABLE_TEXT) if INTERNAL.search(text)]
+
+    def option(self, text):
+        """A card of the gallery, or a plan."""
+        return self.page.get_by_role("radio", name=re.compile(f"^{re.escape(text)}"))
+
+    def buy_commitment(self, model, rate):
+        self.go("Commitments")
+        self.click("Buy commitment")
+        self.field("GPU model").select_option(model)
+        expect(self.dialog).to_contain_text(rate)
+        self.dialog.get_by_role("checkbox").check()
+        self.confirm("Buy commitment")
+
     def reaches(self, name, state):
         expect(self.page.get_by_label(self.t("State of {name}", name=name))).to_have_text(self.t(state))
 
@@ -172,34 +205,39 @@ def test_a_stranger_pays_works_runs_out_of_money_and_continues(site, visit, tmp_
     customer = visit()
     page, email = customer.page, f"stranger-{customer.language}@example.com"
     page.goto("/")
-    expect(customer.main).to_contain_text(re.compile(r"H100.*¥18\.80.*GiB.*¥7\.50.*¥13\.16.*¥11\.28"))
+    expect(customer.main).to_contain_text(re.compile(r"H100.*¥18\.80.*80 GB.*¥7\.50.*¥13\.16.*¥11\.28"))
+    expect(customer.main).to_contain_text(re.compile(r"RTX 4090.*¥2\.91/.*24 GB\D+14\D"))
     assert {model["disk_bytes"] for model in page.request.get("/v1/public").json()["models"]} == {500 << 20}
     customer.audit("public")
     began = time.monotonic()
-    customer.click("Sign up")
+    customer.click("Rent {model}", model="H100")
     site.shop.authenticate(page, email)
     expect(customer.bar).to_contain_text(re.compile(rf"{email}.*¥5\.00"))
-    customer.click("Top up", customer.bar)
-    customer.pay("50.00")
-    expect(customer.bar).to_contain_text("¥55.00")
-    customer.click("Start a workspace")
-    customer.click("Start Jupyter on {model}", model="H100")
+    page.evaluate(RECORD_INPUT)
+    expect(customer.option("H100")).to_be_checked()
+    customer.click("Start workspace")
     assert customer.run_cell("import pathlib; pathlib.Path('result').write_text('forty-two')") == "9"
     print(f"from sign-up to a notebook's first result: {time.monotonic() - began:.0f} s")
+    assert page.evaluate("inputs") == ["click", "click"]
+    customer.click("Top up", customer.bar)
+    customer.pay("50.00")
+    customer.go("Home")
 
     tile, data = page.get_by_role("article", name="notebook"), random.randbytes(3_000_001)
     # Its name is longer than a tar header.
     (dataset := tmp_path / f"{'数据 ' * 20}.bin").write_bytes(data)
     customer.upload(tile, "Files", dataset)
-    customer.click("Create workspace")
-    customer.field("Name").fill("large")
-    customer.field("GPU model").select_option("b200")
-    customer.confirm("Create workspace")
+    customer.click("New workspace")
+    customer.option(customer.t("Linux shell")).check()
+    customer.option("B200").check()
+    customer.click("Start workspace")
+    expect(page.get_by_role("heading", level=1)).to_have_text("workspace")
+    customer.go("Home")
     customer.reaches("notebook", "stopped")
     customer.sees("Little or no balance is left.")
-    customer.sees("the tenant's funds ran out")
+    expect(tile).to_contain_text({"en": "the account's funds ran out", "zh": "余额已用尽"}[customer.language])
     customer.audit("home-no-funds")
-    customer.click("Start", page.get_by_role("article", name="large"))
+    customer.click("Start", page.get_by_role("article", name="workspace"))
     customer.click("Start", customer.dialog)
     expect(customer.dialog.get_by_role("alert")).to_contain_text(customer.t("The balance is too low for this."))
     customer.click("Top up", customer.dialog.get_by_role("alert"))
@@ -219,13 +257,19 @@ def test_a_stranger_pays_works_runs_out_of_money_and_continues(site, visit, tmp_
     customer.confirm("Save")
     customer.audit("top-up")
 
+    customer.buy_commitment("h100", "¥13.16")
     customer.go("Home")
     (tmp_path / "notes/deep").mkdir(parents=True)
     (tmp_path / "notes/deep/more").write_text("+more")
     customer.upload(tile, "Or a whole directory", tmp_path / "notes")
-    customer.act("Start", tile)
+    customer.click("Start", tile)
+    expect(customer.option(customer.t("Your commitment"))).to_be_checked()
+    customer.confirm("Start")
     customer.reaches("notebook", "running")
     lease = page.request.get("/v1/workspaces/notebook").json()["last_lease"]
+    (commitment,) = page.request.get("/v1/reservations").json()["reservations"]
+    assert commitment["leases"] == [lease]
+    expect(tile).to_contain_text(customer.t("Your commitment"))
     for path, content in [("result", b"forty-two"), ("notes/deep/more", b"+more"), (dataset.name, data)]:
         assert content in page.request.get(f"/v1/leases/{lease}/files", params={"path": path}).body()
     if not QUICK:
@@ -239,11 +283,180 @@ def test_a_stranger_pays_works_runs_out_of_money_and_continues(site, visit, tmp_
         expect(customer.main).to_contain_text(text)
 
 
+def test_a_commitment_that_takes_the_whole_balance_is_the_default_plan(site, visit):
+    customer = visit()
+    page = customer.page
+    page.goto("/")
+    customer.click("Sign up")
+    site.shop.authenticate(page, f"committed-{customer.language}@example.com")
+    expect(customer.option("RTX 4090")).to_be_checked()
+    expect(customer.option(customer.t("On demand"))).to_be_checked()
+    customer.audit("gallery")
+    tenant = page.request.get("/v1/session").json()["tenant"]
+    order = {"tenant": tenant, "models": ["a100"], "devices": 1, "months": 1}
+    total = site.shop.operator.ok("POST", "/v1/reservations/quote", order)["total_micros"] / 1e6
+    site.shop.cluster.ok("credit", "add", tenant, f"{total:.2f}", "--reference", tenant)
+    customer.buy_commitment("a100", "¥6.72")
+    expect(customer.bar).to_contain_text(re.compile(rf"¥4,9\d\d\.\d\d{customer.t('of it held')}"))
+
+    customer.go("Rent a GPU")
+    expect(customer.option("A100")).to_be_checked()
+    expect(customer.option(customer.t("Your commitment"))).to_be_checked()
+    customer.audit("gallery-committed")
+    (commitment,) = page.request.get("/v1/reservations").json()["reservations"]
+    idle = customer.t(
+        "You would pay for this beside your idle commitment {reservation}, which could run it at no extra charge.",
+        reservation=commitment["id"],
+    )
+    for path in ("new-service", "launch", "rent"):
+        page.goto(f"/#/{path}")
+        if path != "rent":
+            customer.field("GPU model").select_option("a100")
+        expect(customer.option(customer.t("Your commitment"))).to_be_checked()
+        expect(customer.main).not_to_contain_text(idle)
+        customer.option(customer.t("On demand")).check()
+        expect(customer.main).to_contain_text(idle)
+        customer.audit(f"{path}-beside-commitment")
+    customer.click("Start workspace")
+    customer.reaches("notebook", "running")
+    assert page.request.get("/v1/reservations").json()["reservations"][0]["leases"] == []
+
+    customer.act("Stop")
+    customer.click("Start")
+    expect(customer.dialog).to_contain_text(idle)
+    customer.option(customer.t("Your commitment")).check()
+    expect(customer.dialog).not_to_contain_text(idle)
+    customer.audit("start")
+    customer.confirm("Start")
+    customer.reaches("notebook", "running")
+    assert len(page.request.get("/v1/reservations").json()["reservations"][0]["leases"]) == 1
+    # This takes most of the trial credit, which is all that is not held.
+    site.shop.cluster.ok("credit", "charge", tenant, "4.5", "--reference", f"{tenant}-fee", "--note", "Support")
+    customer.go("Home")
+    held = CHINESE["of it held"][-3:] if customer.language == "zh" else "is held for your commitments"
+    expect(page.locator(".notices")).to_contain_text(held)
+    for text in ("Little or no balance is left.", "Not spending"):
+        expect(customer.main).not_to_contain_text(customer.t(text))
+    customer.audit("home-committed")
+    customer.act("Stop")
+
+
+def test_a_workspace_is_extended_and_its_snapshots_are_downloaded_and_deleted(site, visit, tmp_path):
+    customer = visit()
+    page = customer.page
+    site.shop.enter(page, f"keeper-{customer.language}@example.com", sign_up="true", language=customer.language)
+    customer.main.get_by_role("link", name=customer.t("Linux shell")).click()
+    customer.option("H100").check()
+    customer.option(customer.t("Spot")).check()
+    customer.click("Start workspace")
+    customer.reaches("workspace", "running")
+
+    def view():
+        return page.request.get("/v1/workspaces/workspace").json()
+
+    before = view()["lease"]
+    assert before["plan"] == "spot"
+    customer.click("Extend")
+    customer.field("Additional time").fill("2h")
+    expect(customer.dialog).to_contain_text("¥15.00")
+    customer.audit("extend")
+    customer.confirm("Extend")
+    assert view()["lease"]["expires_ms"] == before["expires_ms"] + 7_200_000
+    customer.act("Stop")
+    customer.reaches("workspace", "stopped")
+
+    (file := tmp_path / "data").write_bytes(data := random.randbytes(3_000_000))
+    customer.upload(None, "Files", file)
+    full = view()["snapshot"]["id"]
+    file.write_bytes(b"")
+    customer.upload(None, "Files", file)
+    billed = page.locator(".figures > div").filter(has_text=customer.t("Billed storage"))
+    expect(billed).to_contain_text(re.compile(r"3(\.\d)? MB"))
+    customer.audit("snapshots")
+    with page.expect_download() as started:
+        customer.click("Download {name}", name=f"#{full}")
+    with tarfile.open(started.value.path()) as archive:
+        assert [archive.extractfile(one).read() for one in archive if one.name.endswith("/data")] == [data]
+    customer.act("Delete snapshot", row := page.get_by_role("row").filter(has_text=f"#{full} "))
+    expect(row).to_have_count(0)
+    expect(billed).not_to_contain_text("MB")
+    customer.upload(None, "Files", file, "copy")
+    customer.act("Delete other snapshots")
+    expect(page.get_by_role("region", name=customer.t("Snapshots")).locator("tbody tr")).to_have_count(1)
+
+
+def test_no_page_of_a_customer_has_an_internal_word(site, visit):
+    customer, cluster = visit(), site.shop.cluster
+    page, email = customer.page, f"reader-{customer.language}@example.com"
+    page.goto("/")
+    customer.sees("Sign up")
+    customer.reads_plain_words()
+    env = site.shop.sign_up(email, language=customer.language).env
+    job = ["--for", "1m", "--no-upload", "--detach", "--yes"]
+    cluster.ok("run", "1xrtx4090", "--name", "done", *job, "--", "sleep", "1", env=env)
+    cluster.ok("run", "1xrtx4090", "--name", "runs", *job, "--", "sleep", "600", env=env)
+    cluster.ok("run", "1xrtx4090", "--name", "waits", "--after", "runs", *job, "--", "true", env=env)
+    cluster.ok("workspace", "create", "dev", "1xh100", "--yes", env=env)
+    cluster.ok("service", "create", "web", "1xh100", "--no-upload", "--yes", "--", "sleep", "600", env=env)
+    site.shop.enter(page, email)
+    customer.sees("Running and waiting")
+
+    # Follows one link of each kind, and opens every tab and dialog.
+    waiting, seen = ["#/"], {"#/"}
+    while waiting:
+        page.goto(f"/{(path := waiting.pop())}")
+        page.reload()
+        expect(page.get_by_role("heading", level=1)).to_be_visible()
+        customer.reads_plain_words()
+        if os.environ.get("SCREENSHOTS"):
+            customer.audit("page" + re.sub(r"\W+", "-", path))
+        for one in page.get_by_role("tab").all():
+            one.click()
+            customer.reads_plain_words()
+        for opener in customer.main.locator("button[aria-haspopup=dialog]").element_handles():
+            if opener.is_visible():
+                opener.click()
+                expect(customer.dialog).to_be_visible()
+                customer.reads_plain_words()
+                page.keyboard.press("Escape")
+        for href in page.locator("a[href^='#/']").evaluate_all("all => all.map(one => one.hash)"):
+            if (kind := href.partition("?")[0]) not in seen:
+                seen.add(kind)
+                waiting.append(href)
+    assert {"#/rent", "#/workspaces/dev", "#/services/web", "#/tokens"} <= seen
+    assert {kind.split("/")[1] for kind in seen if kind.count("/") > 1} >= {"leases", "invoices"}
+    cluster.ok("service", "delete", "web", env=env)
+    cluster.ok("workspace", "stop", "dev", env=env)
+    cluster.ok("release", "runs", env=env)
+
+
+def test_the_operators_logo_headline_and_help_link_are_shown(site, visit):
+    customer = visit()
+    page, help_url = customer.page, "https://gpu.example.test/help"
+    brand = {"logo_url": "/logo.svg", "headline": MARKUP, "help_url": help_url}
+    logo = '<svg xmlns="http://www.w3.org/2000/svg" width="60" height="40"><circle cx="30" cy="20" r="18" fill="red"/></svg>'
+    page.route("**/logo.svg", lambda route: route.fulfill(body=logo, content_type="image/svg+xml"))
+    page.route("**/v1/public", lambda route: route.fulfill(json=route.fetch().json() | brand))
+
+    def check(name):
+        expect(page.locator(".brand img")).to_have_js_property("naturalWidth", 60)
+        expect(page.get_by_role("link", name=customer.t("Help"), exact=True)).to_have_attribute("href", help_url)
+        assert audit_page(page, f"{name}-{customer.language}") == []
+
+    page.goto("/")
+    expect(page.get_by_role("heading", level=1)).to_have_text(MARKUP)
+    check("brand-public")
+    customer.click("Sign up")
+    site.shop.authenticate(page, f"guest-{customer.language}@example.com")
+    customer.sees("Choose a template")
+    check("brand-shell")
+
+
 def test_an_administrator_invites_limits_shares_with_and_removes_a_member(site, visit, tmp_path):
     admin, member = visit(), visit()
     team, email = f"team-{admin.language}", f"colleague-{admin.language}@example.com"
     site.shop.enter(admin.page, f"{team}@example.com", sign_up="true", language=admin.language)
-    admin.sees("Start Jupyter on {model}", model="H100")
+    admin.sees("Linux shell")
     admin.audit("home-new")
     admin.go("Members")
     admin.click("Invite")
@@ -261,7 +474,8 @@ def test_an_administrator_invites_limits_shares_with_and_removes_a_member(site, 
     member.audit("invitations")
     member.click("Accept invitation")
     expect(member.bar).to_contain_text(re.compile(f"{team}.* · {member.t('member')}"))
-    member.click("Start Jupyter on {model}", model="H100")
+    member.main.get_by_role("link", name="Jupyter").click()
+    member.click("Start workspace")
     member.sees("This exceeds the member’s GPU limit. Stop a workload, or ask an administrator for more.")  # noqa: RUF001
     failed = []
     member.page.on("response", lambda response: response.status >= 400 and failed.append(response.url))
@@ -291,12 +505,13 @@ def test_an_administrator_invites_limits_shares_with_and_removes_a_member(site, 
     expect(member.page.get_by_role("row", name="HF_TOKEN")).to_have_count(1)
 
     admin.go("Workspaces")
-    admin.click("Create workspace")
+    admin.click("New workspace")
+    admin.page.get_by_text(admin.t("More options")).click()
     admin.field("Name").fill("common")
-    admin.confirm("Create workspace")
+    admin.click("Start workspace")
+    admin.reaches("common", "running")
     member.go("Workspaces")
     member.sees("No workspaces yet.")
-    admin.page.get_by_role("link", name="common").click()
     admin.act("Share with team")
     admin.audit("workspace-shared")
     member.act("Stop")

@@ -393,7 +393,7 @@ def test_a_member_shares_a_lease_and_an_administrator_asks_for_email(visit, clus
     button(page, "Launch").click()
     expect(page.get_by_role("log")).to_contain_text("ours")
     colleague = visit("/leases", tokens[1])
-    expect(colleague.get_by_text("No leases yet")).to_be_visible()
+    expect(colleague.get_by_text("No jobs yet")).to_be_visible()
     expect(submit_dialog(page, "Share with team")).to_have_count(0)
     colleague.reload()
     expect(colleague.get_by_role("row", name="tune")).to_contain_text("owner shared")
@@ -408,7 +408,7 @@ def test_a_member_shares_a_lease_and_an_administrator_asks_for_email(visit, clus
     fill(page, {"Name": "nightly", "Command": "true"})
     page.get_by_label("Send an email").check()
     button(page, "Launch").click()
-    expect(page.get_by_label("Lease status")).to_have_text("completed")
+    expect(page.get_by_label("Job status")).to_have_text("completed")
     smtp.wait(to="team@example.com", containing="nightly")
 
 

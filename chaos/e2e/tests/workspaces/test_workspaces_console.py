@@ -67,7 +67,7 @@ def open_dialog(within, name, fields=()):
     dialog = within.get_by_role("dialog")
     for label, value in dict(fields).items():
         field = dialog.get_by_label(re.compile(f"^{label}"))
-        (field.select_option if label in ("GPU model", "Template") else field.fill)(value)
+        (field.select_option if label == "GPU model" else field.fill)(value)
     return dialog
 
 
@@ -85,16 +85,21 @@ def shell(tenant, script, name="dev"):
 
 
 def test_a_workspace_is_created_moved_forked_restored_and_deleted(page, tenant, image):
-    dialog = open_dialog(page, "Create workspace", {"Name": "a b", "Image": image, "GPU model": "h100", "Number": "x"})
-    expect(dialog.get_by_role("alert")).to_contain_text("whole number")
-    dialog.get_by_label("Number").fill("2")
-    expect(dialog).to_contain_text("H100$5.80/h")
+    page.get_by_role("link", name="New workspace").click()
+    page.get_by_role("radio", name="Your own image").check()
+    page.get_by_label(re.compile("^Image")).fill(image)
+    page.get_by_role("radio", name="H100").check()
+    page.get_by_label("Number of GPUs").select_option("2")
+    expect(page.get_by_role("main")).to_contain_text("H100$5.80/h")
+    page.get_by_text("More options").click()
+    page.get_by_label("Name", exact=True).fill("a b")
     assert audit_page(page, "workspace-create") == []
-    button(dialog, "Create workspace").click()
-    expect(dialog.get_by_role("alert")).to_contain_text("no spaces")
-    dialog.get_by_label("Name", exact=True).fill("dev")
-    button(dialog, "Create workspace").click()
+    button(page, "Start workspace").click()
+    expect(page.get_by_role("alert")).to_contain_text("no spaces")
+    page.get_by_label("Name", exact=True).fill("dev")
+    button(page, "Start workspace").click()
     reaches(page, "dev", "running")
+    page.get_by_role("link", name="Workspaces").click()
     expect(page.get_by_role("article")).to_contain_text("H100Rate$5.80/h")
     shell(tenant, "echo one >notes")
     act(page, "Stop")
@@ -104,6 +109,9 @@ def test_a_workspace_is_created_moved_forked_restored_and_deleted(page, tenant, 
 
     expect(dialog := open_dialog(page, "Start")).to_contain_text("H100$5.80/h")
     dialog.get_by_label("GPU model").select_option("a100")
+    dialog.get_by_label("Number").fill("x")
+    expect(dialog.get_by_role("alert")).to_contain_text("whole number")
+    dialog.get_by_label("Number").fill("1")
     button(dialog, "Start").click()
     reaches(page, "dev", "running")
     expect(page.get_by_role("article")).to_contain_text("A100")
@@ -113,7 +121,7 @@ def test_a_workspace_is_created_moved_forked_restored_and_deleted(page, tenant, 
     act(page, "Start", {"GPU model": "No GPU"})
     reaches(page, "实验", "running")
     assert shell(tenant, "cat notes", "实验") == "two\n"
-    page.get_by_role("link", name="lease-").click()
+    page.get_by_role("link", name="Show the latest run").click()
     expect(page.get_by_role("main")).to_contain_text("No GPU")
     expect(page.get_by_role("tab", name="GPUs")).to_have_count(0)
     for name, text in [("Timeline", "without a GPU"), ("Files", "No checkpoints"), ("Cost", "memory time so far")]:
@@ -196,7 +204,7 @@ def test_a_lost_node_shows_as_a_rollback_and_a_failed_gpu_as_a_restart(page, ten
     expect(page.get_by_text("after the loss of n1")).to_be_visible()
     reaches(page, "dev", "running")
     assert audit_page(page, "workspace-rollback") == []
-    page.get_by_role("link", name="lease-").click()
+    page.get_by_role("link", name="Show the latest run").click()
     tab(page, "Timeline")
     gpu, spec = (
         cluster.json("show", "dev", env=tenant.env)["members"][0]["devices"][0],
@@ -225,8 +233,11 @@ def test_without_a_domain_an_operator_gets_a_command_for_a_tenants_template(brow
         cluster.ok("template", "create", "files", "--file", file)
         with workspaces(browser, cluster, cluster.token("operator")) as page:
             page.get_by_label("Tenant").select_option("blue")
-            act(page, "Create workspace", {"Name": "dev", "Template": "files"})
-            expect(page.get_by_role("article")).to_contain_text("blue")
+            page.get_by_role("link", name="New workspace").click()
+            page.get_by_role("radio", name="Files").check()
+            button(page, "Start workspace").click()
+            reaches(page, "files", "running")
+            expect(page.get_by_role("main")).to_contain_text("Tenantblue")
             command = open_dialog(page, "Open Files").locator("code").inner_text()
             assert audit_page(page, "workspace-open") == []
         (proxy := cluster.spawn(*shlex.split(command)[1:])).expect("Press Enter")

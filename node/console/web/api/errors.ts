@@ -1,6 +1,6 @@
 // Error messages by the API's codes. The server's own are in English, and suggest CLI commands.
 import { language } from "../preferences";
-import { type Text, t } from "../text";
+import { reworded, type Text, t } from "../text";
 
 /** The values of a rejection, which fill the `{names}` of its message. */
 export type Rejection = Record<string, unknown>;
@@ -88,8 +88,8 @@ const PREFIXES: Record<string, Text> = {
 
 /** Removes the clauses after the first that name a CLI command or flag. */
 export function withoutCommands(detail: string): string {
-  const clauses = detail.split("; ");
-  return clauses.filter((clause, index) => !index || !/`holdfast |[ `]--[a-z]/.test(clause)).join("; ");
+  const clauses = detail.split(/(?=; |, which )/);
+  return clauses.filter((clause, index) => !index || !/`holdfast |[ `]--[a-z]/.test(clause)).join("");
 }
 
 export function errorMessage(code: string, detail: string, rejection: Rejection): string {
@@ -99,7 +99,7 @@ export function errorMessage(code: string, detail: string, rejection: Rejection)
   const text = key && MESSAGES[key];
   if (text && [...text.matchAll(/\{(\w+)\}/g)].every(([, name = ""]) => name in rejection))
     return t(text, rejection as Record<string, string>);
-  if (language.value === "en") return withoutCommands(detail);
+  if (language.value === "en") return reworded(withoutCommands(detail));
   const prefix = Object.hasOwn(PREFIXES, code) && PREFIXES[code];
   return t(prefix || "The request failed: {detail}", { detail: withoutCommands(detail) });
 }

@@ -4,7 +4,7 @@ import type { JSX } from "preact";
 import { api, body, type Schemas } from "../api/client";
 import { useQuery } from "../api/query";
 import { AccountFigures } from "../billing/account";
-import { duration } from "../format";
+import { duration, money, round } from "../format";
 import { seesAllTenants, session } from "../session";
 import { t } from "../text";
 import { TopUpLink } from "../ui/states";
@@ -15,6 +15,11 @@ const BALANCE_MS = 3_000;
 const NEARLY_EMPTY_MICROS = 1e6;
 
 export const account = signal<Schemas["AccountView"] | null>(null);
+
+/** The part of the balance that is held for commitments and running work, as it is shown. */
+export function held({ held_micros, currency }: Schemas["AccountView"]): number {
+  return round(held_micros ?? 0, currency);
+}
 
 /** Keeps `account` current. */
 export function useOwnAccount(): void {
@@ -34,19 +39,27 @@ export function OwnFigures(): JSX.Element | null {
   return <AccountFigures account={{ ...account.value, limits }} />;
 }
 
+function warning(account: Schemas["AccountView"]): string | undefined {
+  const funds = account.limits.find(({ kind }) => kind === "funds");
+  if (!funds || account.status !== "active") return undefined;
+  const isIdle = funds.lasts_ms == null || funds.micros_per_hour <= (account.storage_micros_per_hour ?? 0);
+  const isEmpty = funds.level === "exhausted" || (isIdle && funds.left_micros < NEARLY_EMPTY_MICROS);
+  if (!isEmpty && (funds.level === "ok" || funds.lasts_ms == null)) return undefined;
+  const values = { time: duration(funds.lasts_ms ?? 0), amount: money(held(account), account.currency) };
+  if (held(account) >= NEARLY_EMPTY_MICROS)
+    return isEmpty
+      ? t("{amount} is held for your commitments and running work. Anything else needs a top-up.", values)
+      : t("{amount} is held for your commitments and running work. The rest of the balance lasts {time}.", values);
+  return isEmpty ? t("Little or no balance is left.") : t("The balance lasts {time}. Then workloads stop.", values);
+}
+
 export function FundsWarning(): JSX.Element | null {
-  const funds = account.value?.limits.find(({ kind }) => kind === "funds");
-  if (!funds || account.value?.status !== "active") return null;
-  const isEmpty = funds.level === "exhausted" || (funds.lasts_ms == null && funds.left_micros < NEARLY_EMPTY_MICROS);
-  if (!isEmpty && (funds.level === "ok" || funds.lasts_ms == null)) return null;
+  const text = account.value && warning(account.value);
+  if (!text) return null;
   return (
     <div class="banner row spread">
       {/* A screen reader would otherwise announce every step of the countdown. */}
-      <span aria-live="off">
-        {isEmpty
-          ? t("Little or no balance is left.")
-          : t("The balance lasts {time}. Then workloads stop.", { time: duration(funds.lasts_ms ?? 0) })}
-      </span>
+      <span aria-live="off">{text}</span>
       <TopUpLink />
     </div>
   );

@@ -1,21 +1,20 @@
 // A tenant's home page: what runs, what it costs, and how long the money lasts.
 import type { JSX } from "preact";
-import { InstallCard } from "../access/install";
+import { InstallDetails } from "../access/install";
 import { api, body, type Schemas } from "../api/client";
 import { useQuery } from "../api/query";
-import { money, rate } from "../format";
+import { money, price } from "../format";
 import { gpus, StatusCell, workspaceOf } from "../leases/status";
 import { link } from "../location";
+import { TemplateLinks } from "../rent/templates";
 import { mayRent } from "../session";
 import { t } from "../text";
 import { Card, Page } from "../ui/layout";
 import { Loaded } from "../ui/states";
 import { Table } from "../ui/table";
-import { Tile } from "../workspaces/list";
-import { Create } from "../workspaces/start";
+import { NewWorkspace, Tile } from "../workspaces/list";
 import { isStarted, REFRESH } from "../workspaces/status";
 import { OwnFigures } from "./funds";
-import { QuickStart } from "./quick-start";
 
 const [TILES_MAX, LEASES_MAX] = [4, 10];
 const LIVE: Schemas["LeaseView"]["status"][] = [
@@ -27,6 +26,12 @@ const LIVE: Schemas["LeaseView"]["status"][] = [
   "migrating",
   "ending",
 ];
+
+function name(lease: Schemas["LeaseView"]): JSX.Element {
+  const workspace = workspaceOf(lease);
+  const path = workspace ? `/workspaces/${workspace}` : `/leases/${lease.id}`;
+  return <a href={link(path)}>{workspace ?? lease.label ?? lease.id}</a>;
+}
 
 function Running(): JSX.Element {
   const params = { query: { status: LIVE, limit: LEASES_MAX } };
@@ -44,16 +49,14 @@ function Running(): JSX.Element {
               {
                 title: t("Name"),
                 name: true,
-                cell: (lease) => (
-                  <a href={link(`/leases/${lease.id}`)}>{workspaceOf(lease) ?? lease.label ?? lease.id}</a>
-                ),
+                cell: name,
               },
               { title: t("Status"), cell: (lease) => <StatusCell lease={lease} /> },
               { title: t("GPUs"), cell: gpus, minor: true },
               {
                 title: t("Rate"),
                 cell: ({ micros_per_hour, currency }) =>
-                  micros_per_hour == null ? "–" : rate(micros_per_hour, currency),
+                  micros_per_hour == null ? "–" : price(micros_per_hour, currency),
                 numeric: true,
                 minor: true,
               },
@@ -73,7 +76,7 @@ function Running(): JSX.Element {
 export function TenantHome(): JSX.Element {
   const query = useQuery(null, () => body(api.GET("/v1/workspaces")), REFRESH);
   return (
-    <Page title={t("Home")} actions={mayRent() && <Create done={query.reload} />}>
+    <Page title={t("Home")} actions={mayRent() && <NewWorkspace />}>
       <OwnFigures />
       <Loaded query={query}>
         {({ workspaces }) =>
@@ -90,14 +93,16 @@ export function TenantHome(): JSX.Element {
                 ))}
             </div>
           ) : (
-            <>
-              <InstallCard />
-              {mayRent() && <QuickStart done={query.reload} />}
-            </>
+            mayRent() && (
+              <Card title={t("Start your first workspace")}>
+                <TemplateLinks />
+              </Card>
+            )
           )
         }
       </Loaded>
       <Running />
+      <InstallDetails />
     </Page>
   );
 }

@@ -2,10 +2,10 @@
 import type { JSX } from "preact";
 import { api, body, type Schemas } from "../api/client";
 import { type Query, useQuery } from "../api/query";
-import { bytes, number, rate } from "../format";
+import { cores, gpuMemory, gpuName, memory, number, price, size } from "../format";
 import { link, parameter, setParameters } from "../location";
 import { isAdmin, mayRent } from "../session";
-import { t, word } from "../text";
+import { t } from "../text";
 import { Card, Page } from "../ui/layout";
 import { Empty, Loaded } from "../ui/states";
 import { TenantField } from "./tenant-field";
@@ -23,6 +23,31 @@ export function useOffers(tenant: string): Query<Offers> {
   return useQuery(tenant, load, { on: ({ type }) => CHANGES.test(type), everyMs: REFRESH_MS, keep: true });
 }
 
+/** The public price list, which also has each model's CPU, memory and commitments. */
+export function useListed(): Schemas["PublicModel"][] | undefined {
+  return useQuery(null, () => body(api.GET("/v1/public")), {
+    on: ({ type }) => /^holdfast\.(node-|tariff-set|policy-set)/.test(type),
+  }).data?.models;
+}
+
+/** What comes with one GPU. */
+export function resources({ cpu_milli, host_memory_mib, disk_bytes }: Schemas["PublicModel"]): string {
+  const count = cores(cpu_milli);
+  return [
+    t(count === "1" ? "1 CPU core" : "{count} CPU cores", { count }),
+    t("{size} memory", { size: memory(host_memory_mib) }),
+    disk_bytes && t("{size} disk", { size: size(disk_bytes) }),
+  ]
+    .filter(Boolean)
+    .join(" · ");
+}
+
+/** A model in a list of options. */
+export function offerLabel({ model, free, on_demand_micros: micros }: Schemas["GpuOffer"], currency: string): string {
+  const name = micros == null ? gpuName(model) : `${gpuName(model)} · ${price(micros, currency)}`;
+  return t("{model} ({free} free)", { model: name, free });
+}
+
 interface ModelProps {
   offer: Offers["offers"][number];
   currency: string;
@@ -31,13 +56,15 @@ interface ModelProps {
 
 function Model({ offer, currency, listed }: ModelProps): JSX.Element {
   const { model } = offer;
-  const launch = (choice: Record<string, string>): string =>
-    link("/launch", { model, tenant: parameter("tenant"), ...choice });
-  const choice = (text: string, to: Record<string, string>): JSX.Element | string =>
-    mayRent() ? <a href={launch(to)}>{text}</a> : text;
+  const choice = (text: string, path: string, to: Record<string, string>): JSX.Element | string =>
+    mayRent() ? <a href={link(path, { model, tenant: parameter("tenant"), ...to })}>{text}</a> : text;
   // Without a price of its own, a reservation costs the same as on demand.
   const reserved = offer.reserved_micros === offer.on_demand_micros ? null : offer.reserved_micros;
-  const prices = { "on-demand": offer.on_demand_micros, spot: offer.spot_micros, reserved };
+  const prices = [
+    ["On demand", offer.on_demand_micros],
+    ["Spot", offer.spot_micros],
+    ["Reserved in advance", reserved],
+  ] as const;
   // The public price list omits the discount of a tenant that an operator has selected, so derive it.
   const discount = (offer.on_demand_micros ?? 1) / (listed?.on_demand_micros || 1);
   const term = (months: number): JSX.Element | string => {
@@ -52,37 +79,25 @@ function Model({ offer, currency, listed }: ModelProps): JSX.Element {
     t("{free} of {total} free", { free: number(free), total: number(total) });
   return (
     <Card
-      title={`${model.toUpperCase()} · ${bytes(offer.memory_mib * 2 ** 20)}`}
+      title={`${gpuName(model)} · ${gpuMemory(offer.memory_mib)}`}
       actions={<span class={`badge ${offer.free ? "good" : "warn"}`}>{free(offer)}</span>}
     >
       <div class="stack">
-        {listed && (
-          <p class="muted">
-            {[
-              t("{count} CPU cores", {
-                count: number(listed.cpu_milli / 1_000, { maximumSignificantDigits: 3, roundingMode: "floor" }),
-              }),
-              t("{size} memory", { size: bytes(listed.host_memory_mib * 2 ** 20) }),
-              listed.disk_bytes && t("{size} disk", { size: bytes(listed.disk_bytes) }),
-            ]
-              .filter(Boolean)
-              .join(" · ")}
-          </p>
-        )}
+        {listed && <p class="muted">{resources(listed)}</p>}
         <dl class="offer-prices">
-          {Object.entries(prices).map(
-            ([plan, micros]) =>
+          {prices.map(
+            ([title, micros]) =>
               micros != null && (
-                <div key={plan}>
-                  <dt>{choice(word(plan), { plan })}</dt>
-                  <dd>{rate(micros, currency)}</dd>
+                <div key={title}>
+                  <dt>{title === "Spot" ? choice(t(title), "/rent", { plan: "spot" }) : t(title)}</dt>
+                  <dd>{price(micros, currency)}</dd>
                 </div>
               ),
           )}
           {listed?.commitments.map(({ months, micros }) => (
             <div key={months}>
               <dt>{term(months)}</dt>
-              <dd>{rate(Math.round(micros * discount), currency)}</dd>
+              <dd>{price(Math.round(micros * discount), currency)}</dd>
             </div>
           ))}
         </dl>
@@ -90,7 +105,7 @@ function Model({ offer, currency, listed }: ModelProps): JSX.Element {
       <ul class="offer-zones">
         {offer.zones.map((zone) => (
           <li key={zone.zone}>
-            <span>{choice(t("Zone {zone}", { zone: zone.zone }), { zone: zone.zone })}</span>
+            <span>{choice(t("Zone {zone}", { zone: zone.zone }), "/launch", { zone: zone.zone })}</span>
             <span class="offer-bar">
               <span style={{ width: `${(100 * zone.free) / (zone.total || 1)}%` }} />
             </span>
@@ -99,9 +114,14 @@ function Model({ offer, currency, listed }: ModelProps): JSX.Element {
         ))}
       </ul>
       {mayRent() && (
-        <a class="button primary" href={launch({})}>
-          {t("Launch on {model}", { model: model.toUpperCase() })}
-        </a>
+        <div class="row">
+          <a class="button primary" href={link("/rent", { model, tenant: parameter("tenant") })}>
+            {t("Rent {model}", { model: gpuName(model) })}
+          </a>
+          <a class="button" href={link("/launch", { model, tenant: parameter("tenant") })}>
+            {t("Launch on {model}", { model: gpuName(model) })}
+          </a>
+        </div>
       )}
     </Card>
   );
@@ -110,9 +130,7 @@ function Model({ offer, currency, listed }: ModelProps): JSX.Element {
 export function Available(): JSX.Element {
   const tenant = parameter("tenant");
   const offers = useOffers(tenant);
-  const listed = useQuery(null, () => body(api.GET("/v1/public")), {
-    on: ({ type }) => /^holdfast\.(node-|tariff-set|policy-set)/.test(type),
-  }).data?.models;
+  const listed = useListed();
   return (
     <Page
       title={t("Available GPUs")}
@@ -137,11 +155,6 @@ export function Available(): JSX.Element {
           )
         }
       </Loaded>
-      {mayRent() && (
-        <p>
-          <a href={link("/workspaces", { tenant })}>{t("For Jupyter or SSH, create a workspace.")}</a>
-        </p>
-      )}
     </Page>
   );
 }

@@ -1,5 +1,5 @@
 // A translated sentence for each event of a lease.
-import { duration, money, rate } from "../format";
+import { duration, gpuCount, money, rate } from "../format";
 import { t, word } from "../text";
 
 const NAMES_MAX = 3;
@@ -70,7 +70,7 @@ function exited(exit: Exit, node: string): string {
 
 function requested({ request, terms }: EventData): string {
   if (!request.devices_min) return t("Requested without a GPU for {time}", { time: duration(terms.duration) });
-  const gpus = `${request.devices_min} × ${request.models.join(" / ").toUpperCase() || "GPU"}`;
+  const gpus = gpuCount(request.devices_min, request.models);
   return t("Requested {gpus} for {time} ({plan})", { gpus, time: duration(terms.duration), plan: word(terms.plan) });
 }
 
@@ -108,7 +108,7 @@ export function describe(event: { type: string; data: unknown }, context: Contex
     "lease-preempted": () => t("Preempted by {by}", { by }),
     "lease-displaced": () => displaced(data),
     "lease-resized": () => t("Size limit set to {count} GPUs", { count: data.devices }),
-    "lease-renewed": () => t("Renewed to {time} in total", { time: duration(data.duration) }),
+    "lease-renewed": () => t("Extended to {time} in total", { time: duration(data.duration) }),
     "lease-ending": () => t("Stopping: {reason}", { reason: word(context.stopped ?? reason) }),
     "allocation-ended": () => t("Its resources on {node} were freed", { node }),
     "lease-ended": () =>

@@ -1,22 +1,17 @@
 // A lease's checkpoints and outputs, with their downloads.
 import type { JSX } from "preact";
 import { useState } from "preact/hooks";
-import { ApiError, api, body, type Schemas, send } from "../api/client";
+import { ApiError, api, body, type Schemas } from "../api/client";
 import { useAction, useQuery } from "../api/query";
-import { bytes, duration, time } from "../format";
+import { duration, size, time } from "../format";
 import { t } from "../text";
+import { Download } from "../ui/download";
 import { Card } from "../ui/layout";
 import { Failure, Loaded } from "../ui/states";
 import { Table } from "../ui/table";
 import { isLeaseEvent } from "./history";
 import { RankField } from "./rank-field";
 import { type LeaseView, workspaceOf } from "./status";
-
-/** Starts a download only if the server has the file: a browser would hide the reason for a failure. */
-async function download(href: string, name: string): Promise<void> {
-  await (await send(new Request(href))).body?.cancel();
-  Object.assign(document.createElement("a"), { href, download: name }).click();
-}
 
 async function checkpointsOf(lease: string): Promise<Schemas["CheckpointList"]> {
   return body(api.GET("/v1/leases/{lease}/checkpoints", { params: { path: { lease } } })).catch((error: unknown) => {
@@ -29,18 +24,9 @@ export function Files({ lease }: { lease: LeaseView }): JSX.Element {
   const { id, failover, job } = lease;
   const [[rank, setRank], action] = [useState("0"), useAction()];
   const query = useQuery(id, () => checkpointsOf(id), { on: isLeaseEvent(id) });
-  const archive = (what: string, path: string): JSX.Element => {
-    const [href, name] = [`/v1/leases/${id}/${path}`, `${id}-${what}.tar`];
-    const start = (event: Event): void => {
-      event.preventDefault();
-      action.run(() => download(href, name));
-    };
-    return (
-      <a href={href} download={name} aria-label={t("Download {name}", { name: what })} onClick={start}>
-        {t("Download")}
-      </a>
-    );
-  };
+  const archive = (what: string, path: string): JSX.Element => (
+    <Download what={what} href={`/v1/leases/${id}/${path}`} file={`${id}-${what}.tar`} action={action} />
+  );
   const outputs = [...(job?.outputs ?? []), { path: "", url: null }];
   // A workspace is protected by snapshots, not by checkpoints.
   const lost = workspaceOf(lease) ? null : failover?.would_lose_ms;
@@ -69,7 +55,7 @@ export function Files({ lease }: { lease: LeaseView }): JSX.Element {
                   ),
                 },
 
-                { title: t("Size"), cell: (one) => bytes(one.contents?.total_bytes ?? one.bytes), numeric: true },
+                { title: t("Size"), cell: (one) => size(one.contents?.total_bytes ?? one.bytes), numeric: true },
                 { title: t("Zones"), cell: ({ zones }) => zones, numeric: true, minor: true },
                 {
                   title: t("Archive"),

@@ -3,7 +3,7 @@ import { useRef } from "preact/hooks";
 import { api, body, type Schemas } from "../api/client";
 import type { LiveEvent } from "../api/live";
 import { type Query, useQuery } from "../api/query";
-import { t } from "../text";
+import { reworded, t } from "../text";
 import { describe } from "./describe";
 import { roundCharges } from "./phases";
 import type { LeaseView } from "./status";
@@ -46,5 +46,5 @@ const INTERRUPTED = "interrupted: ";
 export function sentence(line: Line, node: NodeName, currency: string, stopped?: string): string {
   if (line.text.startsWith(INTERRUPTED))
     return t("Interrupted: {reason}", { reason: line.text.slice(INTERRUPTED.length) });
-  return describe(line.event, { node, currency, stopped, checkpoint: line.checkpoint }) ?? line.text;
+  return describe(line.event, { node, currency, stopped, checkpoint: line.checkpoint }) ?? reworded(line.text);
 }

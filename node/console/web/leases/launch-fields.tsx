@@ -1,19 +1,21 @@
 // The fields of the launch form.
 import type { JSX } from "preact";
 import { useId } from "preact/hooks";
-import { api, body } from "../api/client";
+import { api, body, type Schemas } from "../api/client";
 import { useQuery } from "../api/query";
+import { PlanChoice } from "../rent/plan";
 import { session } from "../session";
-import { type Text, t, word } from "../text";
+import { type Text, t } from "../text";
 import { Field } from "../ui/form";
-import type { Offers } from "./available";
-import { type Draft, type Errors, ofRecipe, PLANS } from "./order";
+import { type Offers, offerLabel } from "./available";
+import { type Draft, type Errors, ofRecipe } from "./order";
 import { TenantField } from "./tenant-field";
 
 export interface Form {
   draft: Draft;
   errors: Errors;
   offers: Offers;
+  quote?: Schemas["Quote"];
   change: (changes: Partial<Draft>) => void;
 }
 
@@ -88,15 +90,19 @@ function RecipeField({ form }: { form: Form }): JSX.Element {
 }
 
 export function HardwareFields({ form }: { form: Form }): JSX.Element {
-  const models = form.offers.offers.map(({ model, free }) => [
-    model,
-    t("{model} ({free} free)", { model: model.toUpperCase(), free }),
-  ]);
+  const models = form.offers.offers.map((offer) => [offer.model, offerLabel(offer, form.offers.currency)]);
   return (
     <>
       {" "}
       <Select form={form} name="model" label="GPU model" options={[...models, ["", t("Any")]]} />
       <Input form={form} name="gpus" label="Number of GPUs" />
+      <PlanChoice
+        value={form.draft.plan}
+        change={(plan) => form.change({ plan })}
+        offer={form.offers.offers.find(({ model }) => model === form.draft.model)}
+        currency={form.offers.currency}
+        quote={form.quote}
+      />
     </>
   );
 }
@@ -158,7 +164,6 @@ export function MainFields({ form }: { form: Form }): JSX.Element {
       <ImageField form={form} />
       <HardwareFields form={form} />
       <Input form={form} name="duration" label="Duration" hint={t("Such as 2h, 90min or 1d 12h.")} />
-      <Select form={form} name="plan" label="Plan" options={PLANS.map((plan) => [plan, word(plan)])} />
       <Input form={form} name="name" label="Name" hint={t("Optional.")} />
       <Input form={form} name="cap" label="Cost cap" hint={t("Optional, in {currency}.", { currency })} />
       <TenantField value={form.draft.tenant} none={t("Default")} change={(tenant) => form.change({ tenant })} />

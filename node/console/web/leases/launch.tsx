@@ -70,7 +70,10 @@ function LaunchForm({ draft, offers, change }: Omit<Form, "errors">): JSX.Elemen
     );
     location.hash = link(`/leases/${lease}`);
   };
-  const [[more, setMore], form] = [useState(Boolean(draft.zone)), { draft, errors, offers, change }];
+  const [[more, setMore], form] = [
+    useState(Boolean(draft.zone)),
+    { draft, errors, offers, change, quote: quoted.data?.quote },
+  ];
   const send = (event: SubmitEvent & { currentTarget: HTMLFormElement }): void => {
     event.preventDefault();
     const invalid = event.currentTarget.querySelector<HTMLElement>("[aria-invalid=true]");
@@ -86,7 +89,11 @@ function LaunchForm({ draft, offers, change }: Omit<Form, "errors">): JSX.Elemen
         <MainFields form={form} />
         <UploadField upload={upload} />
         <NotifyField form={form} />
-        <details open={more || Boolean(draft.recipe)} onToggle={(event) => setMore(event.currentTarget.open)}>
+        <details
+          class="more"
+          open={more || Boolean(draft.recipe)}
+          onToggle={(event) => setMore(event.currentTarget.open)}
+        >
           <summary>{t("More options")}</summary>
           <MoreFields form={form} />
         </details>
@@ -102,9 +109,10 @@ function LaunchForm({ draft, offers, change }: Omit<Form, "errors">): JSX.Elemen
         </Card>
         {/* `holdfast run` uploads files, but needs a command. */}
         {order && !(upload.files.size && order.kind === "session") && (
-          <Card title={t("Equivalent command")}>
+          <details class="more">
+            <summary>{t("Equivalent command")}</summary>
             <Copyable text={commandLine(order, upload.files.size ? "run" : "lease")} />
-          </Card>
+          </details>
         )}
       </div>
     </form>

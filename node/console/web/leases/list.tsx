@@ -7,7 +7,7 @@ import { type Query, useQuery } from "../api/query";
 import { money, time } from "../format";
 import { link, parameter, setParameters } from "../location";
 import { mayRent, seesAllTenants } from "../session";
-import { type Text, t, word } from "../text";
+import { type Text, t } from "../text";
 import { Field } from "../ui/form";
 import { Page } from "../ui/layout";
 import { Owner } from "../ui/share";
@@ -15,7 +15,7 @@ import { Loaded } from "../ui/states";
 import { type Column, Pager, Table, usePaging } from "../ui/table";
 import { abbreviateList } from "./describe";
 import { useDebounced } from "./settled";
-import { gpus, type LeaseView, StatusCell } from "./status";
+import { gpus, type LeaseView, planName, StatusCell } from "./status";
 import { TenantField } from "./tenant-field";
 
 /** Costs grow without an event. */
@@ -55,7 +55,7 @@ function columns(leases: LeaseView[]): (Column<LeaseView> | false)[] {
       name: true,
     },
     { title: t("GPUs"), cell: (lease) => <span class="whole">{gpus(lease)}</span>, minor: true },
-    { title: t("Plan"), cell: (lease) => <span class="whole">{word(lease.plan)}</span>, minor: true },
+    { title: t("Plan"), cell: (lease) => <span class="whole">{planName(lease)}</span>, minor: true },
     !hasOwners && {
       title: t("Nodes"),
       cell: (lease) => abbreviateList(lease.members.map(({ label }) => label)) || "–",

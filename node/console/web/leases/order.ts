@@ -10,7 +10,7 @@ export const BLANK = {
   model: "",
   gpus: "1",
   duration: "1h",
-  plan: "on-demand",
+  plan: "",
   cap: "",
   name: "",
   command: "",
@@ -31,7 +31,8 @@ export const BLANK = {
 export type Draft = typeof BLANK;
 export type Errors = Partial<Draft>;
 
-export const PLANS = ["on-demand", "spot", "reserved"] as const;
+/** A request without a plan uses a matching commitment, and is otherwise on demand. */
+export const PLANS = ["on-demand", "spot"] as const;
 export const GPUS_MAX = 1_024;
 const NAME_BYTES_MAX = 63;
 const VARIABLE = /^[A-Za-z_]\w*$/;
@@ -171,7 +172,7 @@ export function commandLine(order: LeaseRequest, verb: "lease" | "run" = "lease"
     ...(verb === "lease" ? ["holdfast", "lease", "create"] : ["holdfast", verb]),
     `${order.devices}x${order.models?.[0] ?? "any"}`,
     ...flag("for", spellDuration(order.duration_ms)),
-    ...flag("plan", order.plan !== "on-demand" && order.plan),
+    ...flag("plan", order.plan),
     ...flag("cap", order.cap_micros && order.cap_micros / 1e6),
     ...flag("name", order.label),
     ...flag("tenant", order.tenant),

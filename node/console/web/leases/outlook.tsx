@@ -2,7 +2,7 @@
 import type { JSX } from "preact";
 import type { Schemas } from "../api/client";
 import { time } from "../format";
-import { t } from "../text";
+import { reworded, t } from "../text";
 import { abbreviateList } from "./describe";
 
 export function Outlook({ preview, cpuOnly }: { preview: Schemas["Preview"]; cpuOnly?: boolean }): JSX.Element {
@@ -14,7 +14,7 @@ export function Outlook({ preview, cpuOnly }: { preview: Schemas["Preview"]; cpu
       <p>
         <strong>{t("Cannot start now")}</strong>
       </p>
-      {reason && <p>{reason}</p>}
+      {reason && <p>{reworded(reason)}</p>}
       <ul>
         <li>{t("Leases ahead in the queue: {count}", { count: leasesAhead })}</li>
         {!cpuOnly && <li>{t("Most GPUs that could start now: {count}", { count: preview.largest })}</li>}

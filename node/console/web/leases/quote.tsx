@@ -1,7 +1,7 @@
 // The live price of a lease request, with every fee.
 import type { JSX } from "preact";
 import type { Schemas } from "../api/client";
-import { duration, money, number, rate } from "../format";
+import { duration, gpuCount, money, number, rate } from "../format";
 import { t } from "../text";
 import { Facts } from "../ui/layout";
 import type { LeaseRequest } from "./order";
@@ -13,17 +13,24 @@ function percent(ppm: number): string {
   return number(ppm / 1e6, { style: "percent", maximumFractionDigits: 4 });
 }
 
+/** Uploads are not billed. */
+export function storageNote(microsPerGbMonth: number, currency: string): string {
+  return t("Workspaces, volumes, saved images, checkpoints and outputs cost {price} per GB-month extra.", {
+    price: money(microsPerGbMonth, currency, true),
+  });
+}
+
 function notes({ fees, currency, overage, reservation }: Quote): string[] {
-  const price = (micros = 0): { price: string } => ({ price: money(micros, currency, true) });
   const [storage, transfer] = [fees?.storage_micros_per_gb_month, fees?.transfer_micros_per_gb];
   return [
     overage && t("No reservation has room for this lease, so it is billed on demand."),
-    reservation && t("{reservation} pays for the GPUs, and the lease cannot outlast it.", { reservation }),
+    reservation && t("Your commitment {reservation} pays for the GPUs, until it ends.", { reservation }),
     fees?.discount_ppm && t("Rates include a discount of {percent}.", { percent: percent(fees.discount_ppm) }),
     fees?.included_tax_ppm && t("Prices include {percent} tax.", { percent: percent(fees.included_tax_ppm) }),
     !reservation && fees?.minimum_ms && t("At least {time} is billed.", { time: duration(fees.minimum_ms) }),
-    storage && t("Stored files cost {price} per GB-month extra.", price(storage)),
-    transfer && t("Copying files to another zone costs {price} per GB extra.", price(transfer)),
+    storage && storageNote(storage, currency),
+    transfer &&
+      t("Copying checkpoints to another zone costs {price} per GB extra.", { price: money(transfer, currency, true) }),
     t("Billed by the second. Waiting and failover are free."),
   ].filter((note) => typeof note === "string");
 }
@@ -40,7 +47,7 @@ export function Price({ quote, order }: { quote: Quote; order: Size }): JSX.Elem
           key={offer.model}
           list
           items={[
-            [count ? `${count} × ${offer.model.toUpperCase()}` : t("No GPU"), rate(offer.micros_per_hour, currency)],
+            [count ? gpuCount(count, [offer.model]) : t("No GPU"), rate(offer.micros_per_hour, currency)],
             [
               t(count ? "GPU time for {time}" : "CPU and memory time for {time}", {
                 time: duration(order.duration_ms),
@@ -64,6 +71,14 @@ export function Price({ quote, order }: { quote: Quote; order: Size }): JSX.Elem
           [t("At most"), <strong key="most">{money(quote.most_micros + tax, currency)}</strong>],
         ]}
       />
+      {quote.idle_reservation && (
+        <p class="callout warn">
+          {t(
+            "You would pay for this beside your idle commitment {reservation}, which could run it at no extra charge.",
+            { reservation: quote.idle_reservation },
+          )}
+        </p>
+      )}
       <ul class="muted">
         {notes(quote).map((note) => (
           <li key={note}>{note}</li>

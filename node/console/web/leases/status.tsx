@@ -3,7 +3,8 @@ import type { JSX } from "preact";
 import { api, body, type Schemas } from "../api/client";
 import { useQuery } from "../api/query";
 import { Progress } from "../arrays/progress";
-import { type Text, t } from "../text";
+import { gpuCount } from "../format";
+import { type Text, t, word } from "../text";
 import { Badge, type Tone } from "../ui/layout";
 
 export type LeaseView = Schemas["LeaseView"];
@@ -69,8 +70,13 @@ export function gpus(lease: LeaseView): string {
   if (!lease.devices_min) return t("No GPU");
   const requested = lease.devices_max ? `${lease.devices_min}–${lease.devices_max}` : lease.devices_min;
   const count = lease.share_milli ? lease.share_milli / 1_000 : (!lease.array && lease.devices) || requested;
-  const gpus = `${count} × ${lease.models.join(" / ").toUpperCase() || "GPU"}`;
+  const gpus = gpuCount(count, lease.models);
   return lease.array ? t("{gpus} per task", { gpus }) : gpus;
+}
+
+/** A lease on a reservation is recorded as on demand, at a rate of zero. */
+export function planName({ plan, reservation }: LeaseView): string {
+  return word(reservation ? "reserved" : plan === "on-demand" ? "on demand" : plan);
 }
 
 /** The name of the workspace that the lease runs, if any. */

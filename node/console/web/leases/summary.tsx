@@ -3,18 +3,18 @@ import type { JSX } from "preact";
 import { api, body } from "../api/client";
 import { useQuery } from "../api/query";
 import { Amounts } from "../billing/parts";
-import { duration, money, rate, share, time } from "../format";
+import { duration, money, price, share, time } from "../format";
 import { link } from "../location";
 import { LeaseLinks } from "../operator/parts";
 import { seesAllTenants } from "../session";
-import { t, word } from "../text";
+import { reworded, t, word } from "../text";
 import { Card, Copyable, Facts } from "../ui/layout";
 import { TopUpLink } from "../ui/states";
 import { Table } from "../ui/table";
 import { isLeaseEvent } from "./history";
 import { shellWords } from "./order";
 import { Outlook } from "./outlook";
-import { gpus, type LeaseView, stopReason } from "./status";
+import { gpus, type LeaseView, planName, stopReason } from "./status";
 
 const REFRESH_MS = 5_000;
 
@@ -39,8 +39,12 @@ function Waiting({ lease }: { lease: LeaseView }): JSX.Element {
     (lease.after || lease.after_any || lease.lease_inputs) && data?.reason && !data.before && !data.earliest_ms;
   return (
     <Card title={t("Why it waits")}>
-      {waits_because && waits_because !== data?.reason && <p>{waits_because}</p>}
-      {awaitsDependencies ? <p>{data.reason}</p> : data && <Outlook preview={data} cpuOnly={!devices_min} />}
+      {waits_because && waits_because !== data?.reason && <p>{reworded(waits_because)}</p>}
+      {awaitsDependencies ? (
+        <p>{reworded(data.reason ?? "")}</p>
+      ) : (
+        data && <Outlook preview={data} cpuOnly={!devices_min} />
+      )}
     </Card>
   );
 }
@@ -132,8 +136,8 @@ export function Figures({ lease }: { lease: LeaseView }): JSX.Element {
     <Amounts
       items={[
         [t("GPUs"), gpus(lease)],
-        [t("Plan"), word(lease.plan)],
-        !ended && micros_per_hour != null && [t("Rate"), rate(micros_per_hour, currency)],
+        [t("Plan"), planName(lease)],
+        !ended && micros_per_hour != null && [t("Rate"), price(micros_per_hour, currency)],
         [
           t(ended ? (lease.devices_min ? "GPU cost" : "Cost") : "Cost so far"),
           money(lease.so_far_micros ?? lease.charged_micros, currency),

@@ -2,7 +2,7 @@
 import type { JSX } from "preact";
 import { useMemo, useState } from "preact/hooks";
 import { duration, time } from "../format";
-import { t } from "../text";
+import { reworded, t } from "../text";
 import { Card } from "../ui/layout";
 import { Empty } from "../ui/states";
 import { abbreviateList, unpack } from "./describe";
@@ -69,7 +69,9 @@ function Recovery({
 /** The server's sentence has what these events lack: the memory limit, and the cause of a forced stop. */
 function advice({ event, text }: Line): string | false {
   const [type, { reason, exit }] = unpack(event);
-  return (exit === "out-of-memory" || (type === "lease-ended" && !text.startsWith(`ended: ${reason}`))) && text;
+  return (
+    (exit === "out-of-memory" || (type === "lease-ended" && !text.startsWith(`ended: ${reason}`))) && reworded(text)
+  );
 }
 
 function EventList({ lease, lines, name }: TimelineProps): JSX.Element {

@@ -1,7 +1,7 @@
 // The choice of files for a workload's working directory, and the progress of their upload.
 import type { JSX } from "preact";
 import { useEffect, useRef, useState } from "preact/hooks";
-import { bytes, number } from "../format";
+import { number, size } from "../format";
 import { type Text, t } from "../text";
 import { abbreviateList } from "./describe";
 import type { LeaseRequest } from "./order";
@@ -77,7 +77,7 @@ export function UploadField({ upload }: { upload: Upload }): JSX.Element {
       {files.size > 0 && (
         <p role="status">
           <strong>
-            {t("Files: {count} ({size})", { count: number(files.size), size: bytes(sizeOf(files.values())) })}
+            {t("Files: {count} ({size})", { count: number(files.size), size: size(sizeOf(files.values())) })}
           </strong>{" "}
           {abbreviateList([...files.keys()])}
         </p>

@@ -4,7 +4,7 @@ import { api, body, type Schemas } from "../api/client";
 import type { LiveEvent } from "../api/live";
 import { useQuery } from "../api/query";
 import { PagedTable } from "../billing/parts";
-import { money, number, rate } from "../format";
+import { money, number, price } from "../format";
 import { link } from "../location";
 import { mayRent, seesAllTenants } from "../session";
 import { t } from "../text";
@@ -81,7 +81,7 @@ export function Services(): JSX.Element {
                 minor: true,
               },
               { title: t("Requests"), cell: ({ usage }) => number(usage.requests), numeric: true, minor: true },
-              { title: t("Rate"), cell: (one) => rate(one.micros_per_hour, one.currency), numeric: true, minor: true },
+              { title: t("Rate"), cell: (one) => price(one.micros_per_hour, one.currency), numeric: true, minor: true },
               { title: t("Cost"), cell: (one) => money(one.cost_micros, one.currency), numeric: true },
             ]}
           />

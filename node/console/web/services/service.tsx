@@ -3,11 +3,11 @@ import type { JSX } from "preact";
 import { api, body } from "../api/client";
 import { useQuery } from "../api/query";
 import { Amounts } from "../billing/parts";
-import { money, number, rate, time } from "../format";
+import { money, number, price, time } from "../format";
 import { link, parameter } from "../location";
 import { timeRange } from "../operator/range";
 import { mayManage, mayRent } from "../session";
-import { t } from "../text";
+import { reworded, t } from "../text";
 import { Chart } from "../ui/chart";
 import { Card, Copyable, Facts, Page } from "../ui/layout";
 import { Owner, Share } from "../ui/share";
@@ -74,7 +74,7 @@ function Details({ service }: Props): JSX.Element {
     <>
       {service.problem && (
         <p class="banner" role="status">
-          {service.problem}
+          {reworded(service.problem)}
         </p>
       )}
       {typeof fallback === "number" && (
@@ -89,7 +89,7 @@ function Details({ service }: Props): JSX.Element {
           [t("Instances"), `${service.ready} / ${service.desired}`],
           [t("Requests"), number(usage.requests)],
           [t("Errors"), number(usage.errors)],
-          [t("Rate"), rate(service.micros_per_hour, currency)],
+          [t("Rate"), price(service.micros_per_hour, currency)],
           [t("Cost so far"), money(service.cost_micros, currency)],
         ]}
       />
@@ -121,7 +121,7 @@ function Details({ service }: Props): JSX.Element {
             { title: t("Revision"), cell: ({ revision }) => revision },
             { title: t("Node"), cell: ({ node }) => node ?? "–", minor: true },
             { title: t("Zone"), cell: ({ zone }) => zone ?? "–", minor: true },
-            { title: t("Reason"), cell: ({ problem }) => problem ?? "–", minor: true },
+            { title: t("Reason"), cell: ({ problem }) => reworded(problem ?? "–"), minor: true },
           ]}
         />
       </Card>
@@ -134,7 +134,7 @@ function Details({ service }: Props): JSX.Element {
           columns={[
             { title: t("Time"), cell: ({ at_ms }) => time(at_ms) },
             { title: t("Instances"), cell: ({ instances }) => instances },
-            { title: t("Reason"), cell: ({ reason }) => reason },
+            { title: t("Reason"), cell: ({ reason }) => reworded(reason) },
           ]}
         />
       </Card>

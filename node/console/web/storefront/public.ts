@@ -8,6 +8,8 @@ export const storefront = signal<Schemas["PublicPage"] | null>(null);
 
 export async function loadStorefront(): Promise<void> {
   storefront.value = await body(api.GET("/v1/public"));
+  if (storefront.value.logo_url)
+    document.querySelector("link[rel=icon]")?.setAttribute("href", storefront.value.logo_url);
 }
 
 export function brand(): string {

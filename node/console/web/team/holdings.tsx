@@ -4,7 +4,7 @@ import { api, body, type Schemas } from "../api/client";
 import { useQuery } from "../api/query";
 import type { Values } from "../billing/inputs";
 import { PagedTable } from "../billing/parts";
-import { bytes, number } from "../format";
+import { number, size } from "../format";
 import { t } from "../text";
 import { DialogButton, Field } from "../ui/form";
 import { Loaded } from "../ui/states";
@@ -35,7 +35,7 @@ function List(props: Props): JSX.Element {
             { title: t("Kind"), cell: ({ kind }) => t(kind) },
             { title: t("Name"), cell: ({ name }) => name, name: true },
             { title: t("GPUs"), cell: ({ devices }) => number(devices), numeric: true },
-            { title: t("Size"), cell: (one) => bytes(one.bytes), numeric: true },
+            { title: t("Size"), cell: (one) => size(one.bytes), numeric: true },
           ]}
         />
       )}

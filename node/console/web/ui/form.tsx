@@ -84,7 +84,7 @@ export function DialogButton(props: DialogProps): JSX.Element {
   };
   return (
     <>
-      <button type="button" class={props.look} onClick={() => setOpen(true)}>
+      <button type="button" class={props.look} aria-haspopup="dialog" onClick={() => setOpen(true)}>
         {props.label}
       </button>
       {open && <Dialog {...props} close={close} />}

@@ -3,6 +3,7 @@ import type { JSX } from "preact";
 import { api, body, type Schemas } from "../api/client";
 import type { Values } from "../billing/inputs";
 import { time } from "../format";
+import { Extend } from "../leases/extend";
 import { parseName } from "../leases/order";
 import { link } from "../location";
 import { mayManage } from "../session";
@@ -10,8 +11,9 @@ import { t } from "../text";
 import { DialogButton } from "../ui/form";
 import { Copyable } from "../ui/layout";
 import { OpenButton } from "../ui/open";
+import { NameField } from "./fields";
 import { CopySsh } from "./ssh";
-import { NameField, StartButton } from "./start";
+import { StartButton } from "./start";
 import { command, isStarted, type Props, paramsOf, type View } from "./status";
 
 type Snapshot = Schemas["SnapshotView"];
@@ -46,12 +48,13 @@ function Stop({ workspace, done }: Props): JSX.Element {
 
 /** The buttons that apply in the workspace's current state. */
 export function Controls(props: Props): JSX.Element {
-  const { workspace } = props;
-  const { state, links } = workspace;
+  const { workspace, done } = props;
+  const { state, links, lease } = workspace;
   return (
     <>
       {state === "running" && links.map((to) => <Open key={to.port} workspace={workspace} to={to} />)}
       {state === "running" && <CopySsh workspace={workspace} />}
+      {state === "running" && lease && <Extend lease={lease} usual="1d" done={done} />}
       {isStarted(workspace) && <Stop {...props} />}
       {(state === "stopped" || state === "unsaved") && <StartButton {...props} />}
     </>

@@ -4,7 +4,7 @@ import { api, body } from "../api/client";
 import { useQuery } from "../api/query";
 import { chosenTenant, filterBySearch, Search, TenantChoice, type Values } from "../billing/inputs";
 import { PagedTable, Subject } from "../billing/parts";
-import { bytes } from "../format";
+import { size } from "../format";
 import { parseName } from "../leases/order";
 import { link, parameter } from "../location";
 import { mayRent, seesAllTenants, session } from "../session";
@@ -15,12 +15,20 @@ import { Owner, Share } from "../ui/share";
 import { Empty, Loaded } from "../ui/states";
 import { Pager, usePaging } from "../ui/table";
 import { Controls, Delete, Fork } from "./actions";
-import { Create, NameField } from "./start";
+import { NameField } from "./fields";
 import { Figures, isStarted, Notices, type Props, REFRESH, State, saved, type View, Warnings } from "./status";
 import { Upload } from "./upload";
 import "./workspaces.css";
 
 const PAGE_SIZE = 12;
+
+export function NewWorkspace(): JSX.Element {
+  return (
+    <a class="button primary" href={link("/rent", { tenant: parameter("tenant") })}>
+      {t("New workspace")}
+    </a>
+  );
+}
 
 export function Tile({ workspace, done }: Props): JSX.Element {
   const { name, tenant, image, owner, shared } = workspace;
@@ -99,7 +107,7 @@ function Volumes({ tenant }: { tenant?: string }): JSX.Element {
           <Owner {...volume} />
         </div>
       )}
-      <div class="narrow muted">{bytes(volume.bytes)}</div>
+      <div class="narrow muted">{size(volume.billed_bytes)}</div>
       <Warnings of={volume} />
     </>
   );
@@ -118,8 +126,8 @@ function Volumes({ tenant }: { tenant?: string }): JSX.Element {
               seesAllTenants() && { title: t("Tenant"), cell: ({ tenant }) => tenant, minor: true },
               { title: t("Used by"), cell: (volume) => <Users volume={volume} />, minor: true },
               { title: t("Files saved"), cell: saved, minor: true },
-              { title: t("Size"), cell: (volume) => bytes(volume.bytes), numeric: true, minor: true },
-              { title: t("Billed storage"), cell: (volume) => bytes(volume.billed_bytes), numeric: true, minor: true },
+              { title: t("Size"), cell: (volume) => size(volume.bytes), numeric: true, minor: true },
+              { title: t("Billed storage"), cell: (volume) => size(volume.billed_bytes), numeric: true, minor: true },
               mayRent() && {
                 title: t("Actions"),
                 cell: (one) => (
@@ -147,7 +155,7 @@ export function Workspaces(): JSX.Element {
     <Page
       title={t("Workspaces")}
       subtitle={t("Machines that keep your files when you stop them, and start on any GPU in any zone.")}
-      actions={mayRent() && <Create done={query.reload} />}
+      actions={mayRent() && <NewWorkspace />}
     >
       <search class="filters">
         <Search label={t("Search")} />

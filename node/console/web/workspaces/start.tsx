@@ -1,218 +1,114 @@
-// The dialogs that create and start a workspace, with a live price.
+// The dialog that starts a workspace, with a live price.
 import type { JSX } from "preact";
-import { useId, useState } from "preact/hooks";
-import { api, body, type Schemas } from "../api/client";
-import { useQuery } from "../api/query";
-import { chosenTenant, type Values } from "../billing/inputs";
-import { type Offers, useOffers } from "../leases/available";
-import { GPUS_MAX, type LeaseRequest, parseImage, parseName } from "../leases/order";
-import { parseCount, parseDuration } from "../leases/parse";
+import { useRef, useState } from "preact/hooks";
+import { api } from "../api/client";
+import type { Values } from "../billing/inputs";
+import { type Offers, offerLabel, useOffers } from "../leases/available";
+import { parseImage } from "../leases/order";
 import { Price } from "../leases/quote";
-import { useDebounced } from "../leases/settled";
+import { PlanChoice } from "../rent/plan";
 import { t } from "../text";
 import { DialogButton, Field, PLAIN } from "../ui/form";
 import { Loaded } from "../ui/states";
+import { ImageField, NodeLoss, StopAfter } from "./fields";
+import { NO_GPU, quotedReservation, readStart, SAME, type StartDraft, useStartQuote } from "./order";
 import { hardware, type Props, paramsOf, type View, Warnings } from "./status";
 
-/** Extra options of the GPU model list. Model names have no colon, so these cannot collide. */
-const [SAME, NO_GPU] = [":same", ":none"];
-const REFRESH_MS = 5_000;
+const UNCHANGED: StartDraft = { model: SAME, count: "1", duration: "" };
 
-/** The server's default, which it shortens to fit before a reservation. */
-const DEFAULT_DURATION = "7d";
-
-type Start = Partial<Pick<LeaseRequest, "duration_ms" | "devices" | "models">>;
-
-function readStart(value: Values): Start {
-  const [model, duration] = [value("model"), value("duration").trim()];
-  const duration_ms = duration ? parseDuration(duration) : undefined;
-  if (model === SAME) return { duration_ms };
-  if (model === NO_GPU) return { duration_ms, devices: 0 };
-  return { duration_ms, devices: parseCount(value("count").trim(), GPUS_MAX), models: [model] };
+interface Choice {
+  draft: StartDraft;
+  reservation?: string;
 }
 
-/** The request to quote: a start, and the priced fields that it inherits, as in `WorkspaceStart::merged`. */
-function quoteRequest(start: Start, tenant?: string, last?: View["request"]): LeaseRequest {
-  const inherits = (name: string): boolean =>
-    /^(cap_micros|grace_ms)$/.test(name) ||
-    (start.devices !== 0 && /^(plan|spot_ceiling_micros)$/.test(name)) ||
-    (start.devices === undefined && /device|^(models|share_milli|compute_capability_min)$/.test(name));
-  const inherited = Object.fromEntries(Object.entries(last ?? {}).filter(([name]) => inherits(name)));
-  const duration_ms = start.duration_ms ?? parseDuration(DEFAULT_DURATION);
-  return {
-    devices: 0,
-    ...inherited,
-    ...start,
-    duration_ms,
-    tenant,
-    kind: "session",
-    single_node: true,
-    command: ["sh"],
-  };
-}
-
-interface HardwareProps {
-  tenant?: string;
-  /** Absent for a new one. */
-  workspace?: View;
-}
-
-function HardwareFields({ tenant, workspace, offers }: HardwareProps & Pick<Offers, "offers">): JSX.Element {
-  const first = workspace ? SAME : ((offers.find(({ free }) => free) ?? offers[0])?.model ?? NO_GPU);
-  const [draft, setDraft] = useState<Record<string, string>>({ model: first, count: "1", duration: "" });
-  const debounced = useDebounced(draft);
-  const load = async (): Promise<{ order: LeaseRequest; quote: Schemas["Quote"] }> => {
-    const start = readStart((name) => debounced[name] ?? "");
-    const order = quoteRequest(start, tenant, workspace?.request);
-    return { order, quote: await body(api.POST("/v1/quotes", { body: order })) };
-  };
-  const quoted = useQuery(debounced, load, { keep: true, everyMs: REFRESH_MS });
-  const change = ({ currentTarget: { name, value } }: { currentTarget: { name: string; value: string } }): void =>
-    setDraft((last) => ({ ...last, [name]: value }));
+/** `choiceRef` gets what is chosen. */
+function Fields(props: Offers & { workspace: View; choiceRef: { current: Choice } }): JSX.Element {
+  const { workspace, offers, currency, choiceRef } = props;
+  const [{ tenant, request: last }, [draft, setDraft]] = [workspace, useState(UNCHANGED)];
+  const quoted = useStartQuote(draft, tenant, last);
+  choiceRef.current = { draft, reservation: quotedReservation(draft, quoted.data) };
+  const change = (more: Partial<StartDraft>): void => setDraft((before) => ({ ...before, ...more }));
+  const models = draft.model === SAME ? quoted.data?.order.models : [draft.model];
+  const hasGpus = draft.model === SAME ? workspace.gpus !== "none" : draft.model !== NO_GPU;
   return (
     <>
       <Field label={t("GPU model")}>
-        <select name="model" value={draft.model} onChange={change}>
-          {workspace && <option value={SAME}>{t("{gpus}, as before", { gpus: hardware(workspace) })}</option>}
-          {offers.map(({ model, free }) => (
-            <option key={model} value={model}>
-              {t("{model} ({free} free)", { model: model.toUpperCase(), free })}
+        <select value={draft.model} onChange={(event) => change({ model: event.currentTarget.value })}>
+          <option value={SAME}>{t("{gpus}, as before", { gpus: hardware(workspace) })}</option>
+          {offers.map((offer) => (
+            <option key={offer.model} value={offer.model}>
+              {offerLabel(offer, currency)}
             </option>
           ))}
           <option value={NO_GPU}>{t("No GPU")}</option>
         </select>
       </Field>
       <div class="launch-fields">
-        {draft.model !== SAME && draft.model !== NO_GPU && (
+        {hasGpus && draft.model !== SAME && (
           <Field label={t("Number of GPUs")}>
-            <input name="count" value={draft.count} onInput={change} inputMode="numeric" required autocomplete="off" />
+            <input
+              value={draft.count}
+              onInput={(event) => change({ count: event.currentTarget.value })}
+              inputMode="numeric"
+              required
+              {...PLAIN}
+            />
           </Field>
         )}
-        <Field label={t("Stop after")}>
-          <input
-            name="duration"
-            value={draft.duration}
-            onInput={change}
-            placeholder={DEFAULT_DURATION}
-            autocomplete="off"
-          />
-        </Field>
+        <StopAfter value={draft.duration} change={(duration) => change({ duration })} />
       </div>
-      <Loaded query={quoted}>{(shown) => <Price {...shown} />}</Loaded>
+      {hasGpus && (
+        <PlanChoice
+          value={draft.plan ?? (last && "plan" in last ? String(last.plan) : "")}
+          change={(plan) => change({ plan })}
+          offer={models?.length === 1 ? offers.find(({ model }) => model === models[0]) : undefined}
+          currency={currency}
+          quote={quoted.data?.quote}
+        />
+      )}
+      <details class="more">
+        <summary>{t("More options")}</summary>
+        <div class="stack">
+          <NodeLoss last={last} />
+          <ImageField
+            label={t("New image")}
+            hint={t("Optional. Only /workspace and /tmp move to it; installed packages stay in a snapshot.")}
+            tenant={tenant}
+            fallback={workspace.image}
+          />
+        </div>
+      </details>
+      <Loaded query={quoted}>{({ order, quote }) => <Price order={order} quote={quote} />}</Loaded>
     </>
   );
 }
 
-function Hardware(props: HardwareProps): JSX.Element {
-  const query = useOffers(props.tenant ?? "");
-  return <Loaded query={query}>{({ offers }) => <HardwareFields {...props} offers={offers} />}</Loaded>;
-}
-
-function Software({ tenant }: { tenant?: string }): JSX.Element {
-  const query = { tenant: tenant ?? "default" };
-  const catalog = useQuery(null, () => body(api.GET("/v1/images"))).data?.images ?? [];
-  const own = useQuery(query, () => body(api.GET("/v1/saved-images", { params: { query } }))).data?.images ?? [];
-  const templates = useQuery(null, () => body(api.GET("/v1/templates"))).data?.templates ?? [];
-  const [id, [image, setImage], [chosen, setChosen]] = [useId(), useState(""), useState<string>()];
-  const defaultTemplate = templates.find(({ template }) => template.default_for?.includes(image.trim()))?.name;
-  return (
-    <>
-      <Field label={t("Image")} hint={t("Optional. A catalog name, a saved image or a registry reference.")}>
-        <input name="image" list={id} {...PLAIN} onInput={(event) => setImage(event.currentTarget.value)} />
-      </Field>
-      <datalist id={id}>
-        {[...new Set([...own, ...catalog].map(({ name }) => name))].map((name) => (
-          <option key={name} value={name} />
-        ))}
-      </datalist>
-      <Field label={t("Template")}>
-        <select
-          name="template"
-          value={chosen ?? defaultTemplate ?? ""}
-          onChange={(event) => setChosen(event.currentTarget.value)}
-        >
-          <option value="">{t("None")}</option>
-          {templates.map(({ name, template }) => (
-            <option key={name} value={name}>
-              {template.title || name}
-            </option>
-          ))}
-        </select>
-      </Field>
-    </>
-  );
-}
-
-/** The choice of `on_node_loss`, which a start repeats. */
-function NodeLoss({ last }: { last?: View["request"] }): JSX.Element {
-  const [action, setAction] = useState(last && "on_node_loss" in last ? String(last.on_node_loss) : "restart");
-  return (
-    <Field label={t("If its node is lost")}>
-      <select name="on_node_loss" value={action} onChange={(event) => setAction(event.currentTarget.value)}>
-        <option value="restart">{t("Restart it on another node")}</option>
-        <option value="stop">{t("Stop it")}</option>
-      </select>
-    </Field>
-  );
-}
-
-export function NameField({ label = t("Name") }: { label?: string }): JSX.Element {
-  return (
-    <Field label={label}>
-      <input name="name" required {...PLAIN} />
-    </Field>
-  );
-}
-
-export function Create({ done }: Pick<Props, "done">): JSX.Element {
-  const tenant = chosenTenant();
-  const submit = async (value: Values): Promise<undefined> => {
-    const [image, template] = [value("image").trim(), value("template")];
-    const order = {
-      name: parseName(value("name").trim()),
-      devices: 0,
-      ...readStart(value),
-      job: image ? { image: parseImage(image) } : undefined,
-      templates: template ? [template] : [],
-      on_node_loss: value("on_node_loss") === "stop" ? ("stop" as const) : undefined,
-    };
-    await api.POST("/v1/workspaces", { params: { query: { tenant } }, body: order });
-    done();
-  };
-  const title = t("New workspace of {tenant}", { tenant: tenant ?? "default" });
-  return (
-    <DialogButton label={t("Create workspace")} title={title} look="primary" submit={submit}>
-      <NameField />
-      <Software tenant={tenant} />
-      <NodeLoss />
-      <Hardware tenant={tenant} />
-    </DialogButton>
-  );
+function Form(props: { workspace: View; choiceRef: { current: Choice } }): JSX.Element {
+  return <Loaded query={useOffers(props.workspace.tenant)}>{(offers) => <Fields {...props} {...offers} />}</Loaded>;
 }
 
 export function StartButton({ workspace, done }: Props): JSX.Element {
-  const { name, tenant } = workspace;
+  const choiceRef = useRef<Choice>({ draft: UNCHANGED });
   const submit = async (value: Values): Promise<undefined> => {
-    const image = value("image").trim();
+    const [image, onLoss, { draft, reservation }] = [value("image").trim(), value("on_node_loss"), choiceRef.current];
     const start = {
-      ...readStart(value),
+      ...readStart(draft),
+      reservation,
       job: image ? { image: parseImage(image) } : undefined,
-      on_node_loss: value("on_node_loss") === "stop" ? ("stop" as const) : null,
+      // Until the fields have loaded, the last choice stays.
+      on_node_loss: onLoss === "stop" ? ("stop" as const) : onLoss ? null : undefined,
     };
     await api.POST("/v1/workspaces/{name}/start", { params: paramsOf(workspace), body: start });
     done();
   };
+  const closed = (): void => {
+    choiceRef.current = { draft: UNCHANGED };
+  };
+  const title = t("Start {name}", { name: workspace.name });
   return (
-    <DialogButton label={t("Start")} title={t("Start {name}", { name })} look="primary" submit={submit}>
+    <DialogButton label={t("Start")} title={title} look="primary" submit={submit} closed={closed}>
       <Warnings of={workspace} />
-      <Field
-        label={t("New image")}
-        hint={t("Optional. Only /workspace and /tmp move to it; installed packages stay in a snapshot.")}
-      >
-        <input name="image" {...PLAIN} placeholder={workspace.image ?? undefined} />
-      </Field>
-      <NodeLoss last={workspace.request} />
-      <Hardware tenant={tenant} workspace={workspace} />
+      <Form workspace={workspace} choiceRef={choiceRef} />
     </DialogButton>
   );
 }

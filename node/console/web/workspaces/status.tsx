@@ -3,7 +3,7 @@ import type { JSX } from "preact";
 import type { Schemas } from "../api/client";
 import { withoutCommands } from "../api/errors";
 import type { LiveEvent } from "../api/live";
-import { bytes, duration, money, rate, time } from "../format";
+import { duration, gpuCount, money, price, size, time } from "../format";
 import { shellWords } from "../leases/order";
 import { seesAllTenants } from "../session";
 import { t, word } from "../text";
@@ -60,7 +60,9 @@ export function State({ of: { state, name } }: { of: View }): JSX.Element {
 
 /** The GPUs that it has, or else those of its next start. */
 export function hardware(view: View): string {
-  return view.gpus === "none" ? t("No GPU") : (view.gpus ?? "–").toUpperCase().replace("X", " × ");
+  if (view.gpus === "none") return t("No GPU");
+  const [, count, models = ""] = /^([\d.-]+)x\(?(.+?)\)?$/.exec(view.gpus ?? "") ?? [];
+  return count ? gpuCount(count, models === "any" ? [] : models.split("|")) : (view.gpus ?? "–");
 }
 
 /** The age of the last save, if a node may have newer files (`dirty_on`). A node failure would lose those. */
@@ -77,13 +79,18 @@ export function Figures({ workspace, list }: { workspace: View; list?: boolean }
       list={list}
       items={[
         [t(started ? "GPUs" : "Next start"), hardware(workspace)],
-        started && lease?.micros_per_hour != null && [t("Rate"), rate(lease.micros_per_hour, lease.currency)],
+        started &&
+          lease?.micros_per_hour != null && [
+            t("Rate"),
+            lease.reservation ? t("Your commitment") : price(lease.micros_per_hour, lease.currency),
+          ],
         lease && [
           t(started ? "Cost since start" : "Cost of last run"),
           money(lease.so_far_micros ?? lease.charged_micros, lease.currency),
         ],
         started && lease?.expires_ms != null && [t("Stops in"), duration(lease.expires_ms - as_of_ms)],
-        [t("Size"), bytes(workspace.bytes)],
+        // Earlier snapshots are billed too, so an emptied workspace is not free.
+        [t("Billed storage"), size(workspace.billed_bytes)],
         [t("Files saved"), saved(workspace)],
       ]}
     />

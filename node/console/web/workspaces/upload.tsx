@@ -3,7 +3,7 @@ import type { JSX } from "preact";
 import { useRef, useState } from "preact/hooks";
 import { ApiError, pause } from "../api/client";
 import type { Values } from "../billing/inputs";
-import { bytes } from "../format";
+import { size } from "../format";
 import { t } from "../text";
 import { DialogButton, Field, PLAIN } from "../ui/form";
 import type { Props, View } from "./status";
@@ -16,8 +16,8 @@ const MESSAGE_BYTES = 512 * 1_024;
 /** A WebSocket has no backpressure, so its buffer is polled. */
 const [BUFFERED_MAX, POLL_MS] = [16 * MESSAGE_BYTES, 20];
 
-function connect({ state, last_lease, kind, name, tenant }: View, size: number): WebSocket {
-  const stored = `${kind}s/${encodeURIComponent(name)}/import?${new URLSearchParams({ tenant, bytes: `${size}` })}`;
+function connect({ state, last_lease, kind, name, tenant }: View, bytes: number): WebSocket {
+  const stored = `${kind}s/${encodeURIComponent(name)}/import?${new URLSearchParams({ tenant, bytes: `${bytes}` })}`;
   const path = state === "running" ? `leases/${last_lease}/connect` : stored;
   return new WebSocket(`${location.origin.replace(/^http/, "ws")}/v1/${path}`);
 }
@@ -56,8 +56,8 @@ export function Upload({ workspace, done, look }: Props & { look?: string }): JS
       throw new Error(t("Wait until it is running or stopped."));
     if (state === "in-use" && workspace.lease && workspace.lease.status !== "ended")
       throw new Error(t("A workload is using it. Stop that first."));
-    const size = chosen.reduce((sum, file) => sum + file.size, 0);
-    const socket = connect(workspace, size);
+    const bytes = chosen.reduce((sum, file) => sum + file.size, 0);
+    const socket = connect(workspace, bytes);
     socketRef.current = socket;
     const send = async (): Promise<void> => {
       await new Promise((resolve) => socket.addEventListener("open", resolve));
@@ -71,7 +71,7 @@ export function Upload({ workspace, done, look }: Props & { look?: string }): JS
       setShare(undefined);
     });
     done();
-    return <p role="status">{t("Files uploaded: {count} ({size}).", { count: chosen.length, size: bytes(size) })}</p>;
+    return <p role="status">{t("Files uploaded: {count} ({size}).", { count: chosen.length, size: size(bytes) })}</p>;
   };
   const title = t("Upload to {name}", { name });
   return (

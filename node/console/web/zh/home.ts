@@ -27,14 +27,15 @@ export const home = {
   "Or, outside a virtual environment, only the CLI:": "如果不使用虚拟环境，也可以只安装命令行工具：",
   "Then sign in with holdfast login.": "然后运行 holdfast login 登录。",
   "Downloads without Python": "下载无需 Python 的版本",
-  "Start with a Jupyter notebook": "从 Jupyter 笔记本开始",
-  "A workspace with one GPU, billed by the second until you stop it. Its files stay when it stops.":
-    "配备一个 GPU 的工作空间，按秒计费，直到您将其停止。停止后文件仍会保留。",
-  "It uses the {image} image.": "使用 {image} 镜像。",
-  "waits for a free GPU": "需排队等待",
-  "Start Jupyter on {model}": "在 {model} 上启动 Jupyter",
   "Running and waiting": "运行和排队中的任务",
   "Show all": "查看全部",
   "Nothing is running.": "当前没有运行中的任务。",
   Business: "经营",
+  "Start your first workspace": "创建您的第一个工作空间",
+  "of it held": "其中已预留",
+  "The part of the balance that is held for commitments and running work.": "余额中为包期和运行中的任务预留的部分。",
+  "{amount} is held for your commitments and running work. Anything else needs a top-up.":
+    "已为您的包期和运行中的任务预留 {amount}。如需使用其他资源，请先充值。",
+  "{amount} is held for your commitments and running work. The rest of the balance lasts {time}.":
+    "已为您的包期和运行中的任务预留 {amount}。其余余额还可使用 {time}。",
 };

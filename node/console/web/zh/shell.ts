@@ -16,7 +16,6 @@ export const shell = {
   "Audit log": "审计日志",
   Rent: "租用",
   Account: "账户",
-  Operate: "运维",
   Menu: "菜单",
   "Main navigation": "主导航",
   "Skip to content": "跳到主要内容",
@@ -53,4 +52,9 @@ export const shell = {
   "{amount}/h": "{amount}/小时",
   Time: "时间",
   "No data yet": "暂无数据",
+  Shop: "商店",
+  Hardware: "硬件",
+  Workloads: "工作负载",
+  System: "系统",
+  Help: "帮助",
 } as const;

@@ -22,6 +22,13 @@ export const storefront = {
   "GPUs, billed by the second": "GPU 算力，按秒计费",
   "Run notebooks, training jobs and inference. Stop a workspace, and its files stay.":
     "运行笔记本、训练任务和推理服务。工作空间停止后，文件依然保留。",
+  "Jupyter, VS Code or SSH. Stop it, and start it again on another GPU.":
+    "Jupyter、VS Code 或 SSH。随时停止，并可换用其他 GPU 再次启动。",
+  "Training jobs": "训练作业",
+  "Run on one GPU or many. After a failure, resume from the last checkpoint.":
+    "单卡或多卡运行，故障后从最近的检查点恢复。",
+  "Inference services": "推理服务",
+  "Serve a model behind a URL, and scale with its load.": "通过 URL 提供模型服务，随负载自动伸缩。",
   "Terms of service": "服务条款",
   "{amount} refunded": "已退款 {amount}",
   "{amount} disputed": "争议金额 {amount}",

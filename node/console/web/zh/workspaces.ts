@@ -5,12 +5,7 @@ export const workspaces = {
   "Workspace {name}": "工作空间 {name}",
   "No workspaces yet.": "还没有工作空间。",
   "No workspace matches.": "没有匹配的工作空间。",
-  "Create workspace": "创建工作空间",
-  "New workspace of {tenant}": "为 {tenant} 新建工作空间",
-  "Optional. A catalog name, a saved image or a registry reference.":
-    "可选。镜像目录中的名称、已保存的镜像或镜像仓库地址。",
   "No image": "无镜像",
-  Template: "模板",
   "{gpus}, as before": "{gpus}（沿用之前的配置）",
   "Stop after": "运行时长上限",
   "State of {name}": "{name} 的状态",
@@ -112,7 +107,7 @@ export const workspaces = {
   "the tenant went over its storage quota": "曾超出存储配额",
   "its GPUs were idle": "GPU 长时间空闲",
   "a stop was requested": "手动停止",
-  "its lease expired": "租约已到期",
+  "its lease expired": "运行时长已到",
   "`shutdown` was run inside it": "在其中运行了 `shutdown`",
   "its main process exited": "主进程已退出",
   "The upload was interrupted. Check the balance and quota, and try again.": "上传中断。请检查余额和配额后重试。",
@@ -124,4 +119,15 @@ export const workspaces = {
   Files: "文件",
   "Or a whole directory": "或整个目录",
   "Optional. Files with the same names are replaced.": "可选。同名文件将被覆盖。",
+  "New workspace": "新建工作空间",
+  "Show the latest run": "查看最近一次运行",
+  "Current files": "当前文件大小",
+  "Delete snapshot": "删除快照",
+  "Delete other snapshots": "删除其他快照",
+  "You can no longer go back to the files of {time}. The current files stay.":
+    "删除后将无法回到 {time} 的文件。当前文件不受影响。",
+  "Only the current snapshot and those in use stay. This cannot be undone.":
+    "仅保留当前快照和正在使用的快照，且无法撤销。",
+  "Deleted files are billed while a snapshot holds them. A download has the files in /workspace.":
+    "已删除的文件只要仍在快照中就会计费。下载内容为 /workspace 中的文件。",
 };
