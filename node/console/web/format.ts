@@ -74,10 +74,10 @@ const UNITS = [
   ["second", 1_000],
 ] as const;
 
-/** The two largest units, such as `2h 5m`. */
-export function duration(ms: number): string {
+/** The two largest units, such as `2h 5m`, or in a sentence `2 hours 5 minutes`. */
+export function duration(ms: number, unitDisplay: "narrow" | "long" = "narrow"): string {
   const part = (value: number, unit: string): string =>
-    number(value, { style: "unit", unit, unitDisplay: "narrow", maximumFractionDigits: 1 });
+    number(value, { style: "unit", unit, unitDisplay, maximumFractionDigits: 1 });
   const first = UNITS.findIndex(([, size]) => ms >= size);
   const [large, small] = [UNITS[first], UNITS[first + 1]];
   if (!large || !small) return part(Math.max(0, ms) / 1_000, "second");

@@ -206,7 +206,7 @@ def test_a_stranger_pays_works_runs_out_of_money_and_continues(site, visit, tmp_
     page, email = customer.page, f"stranger-{customer.language}@example.com"
     page.goto("/")
     expect(customer.main).to_contain_text(re.compile(r"H100.*¥18\.80.*80 GB.*¥7\.50.*¥13\.16.*¥11\.28"))
-    expect(customer.main).to_contain_text(re.compile(r"RTX 4090.*¥2\.91/.*24 GB\D+14\D"))
+    expect(customer.main).to_contain_text(re.compile(r"RTX 4090.*¥2\.91/.*24 GB\D+4\D"))
     assert {model["disk_bytes"] for model in page.request.get("/v1/public").json()["models"]} == {500 << 20}
     customer.audit("public")
     began = time.monotonic()
@@ -331,7 +331,7 @@ def test_a_commitment_that_takes_the_whole_balance_is_the_default_plan(site, vis
     customer.reaches("notebook", "running")
     assert len(page.request.get("/v1/reservations").json()["reservations"][0]["leases"]) == 1
     # This takes most of the trial credit, which is all that is not held.
-    site.shop.cluster.ok("credit", "charge", tenant, "4.5", "--reference", f"{tenant}-fee", "--note", "Support")
+    site.shop.cluster.ok("credit", "charge", tenant, "4.5", "--reference", f"{tenant}-fee")
     customer.go("Home")
     held = CHINESE["of it held"][-3:] if customer.language == "zh" else "is held for your commitments"
     expect(page.locator(".notices")).to_contain_text(held)
@@ -392,7 +392,7 @@ def test_no_page_of_a_customer_has_an_internal_word(site, visit):
     customer.sees("Sign up")
     customer.reads_plain_words()
     env = site.shop.sign_up(email, language=customer.language).env
-    job = ["--for", "1m", "--no-upload", "--detach", "--yes"]
+    job = ["--for", "20m", "--no-upload", "--detach", "--yes"]
     cluster.ok("run", "1xrtx4090", "--name", "done", *job, "--", "sleep", "1", env=env)
     cluster.ok("run", "1xrtx4090", "--name", "runs", *job, "--", "sleep", "600", env=env)
     cluster.ok("run", "1xrtx4090", "--name", "waits", "--after", "runs", *job, "--", "true", env=env)

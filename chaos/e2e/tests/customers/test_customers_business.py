@@ -388,7 +388,7 @@ def test_a_member_shares_a_lease_and_an_administrator_asks_for_email(visit, clus
     page = visit("/gpus", tokens[0])
     expect(page.get_by_role("main")).to_contain_text(re.compile("CPU cores.*memory.*36-month commitmentCN¥9.40/h"))
     check_page(page, "gpus")
-    page.get_by_role("link", name="Launch on H100").click()
+    page.get_by_role("link", name="Run a job on H100").click()
     fill(page, {"Name": "tune", "Command": "echo ours; exec sleep 600"})
     button(page, "Launch").click()
     expect(page.get_by_role("log")).to_contain_text("ours")

@@ -119,7 +119,7 @@ function Model({ offer, currency, listed }: ModelProps): JSX.Element {
             {t("Rent {model}", { model: gpuName(model) })}
           </a>
           <a class="button" href={link("/launch", { model, tenant: parameter("tenant") })}>
-            {t("Launch on {model}", { model: gpuName(model) })}
+            {t("Run a job on {model}", { model: gpuName(model) })}
           </a>
         </div>
       )}

@@ -30,6 +30,21 @@ const STOP_REASONS: Record<string, Text> = {
   closed: "account closed",
 };
 
+const CAUSES = {
+  funds: "the account has run out of funds",
+  budget: "the budget is used up",
+  suspended: "the account is suspended",
+  closed: "the account is closed",
+  "price-ceiling": "the spot price is above its limit",
+  reclaimed: "its GPUs are needed for another lease",
+  storage: "the storage quota is exceeded",
+  preparation: "too much time was spent pulling images and inputs",
+} as const;
+
+export function stopCause({ cause }: NonNullable<LeaseView["notice"]>): string {
+  return word(CAUSES[cause] ?? cause);
+}
+
 type Status = Pick<LeaseView, "id" | "status" | "end_reason" | "notice" | "cap_micros">;
 
 /** The account limit or status that stopped a lease, if any. `end_reason` says only `capped` or `released`. */

@@ -14,20 +14,9 @@ import { Table } from "../ui/table";
 import { isLeaseEvent } from "./history";
 import { shellWords } from "./order";
 import { Outlook } from "./outlook";
-import { gpus, type LeaseView, planName, stopReason } from "./status";
+import { gpus, type LeaseView, planName, stopCause, stopReason } from "./status";
 
 const REFRESH_MS = 5_000;
-
-const CAUSES = {
-  funds: "the account has run out of funds",
-  budget: "the budget is used up",
-  suspended: "the account is suspended",
-  closed: "the account is closed",
-  "price-ceiling": "the spot price is above its limit",
-  reclaimed: "its GPUs are needed for another lease",
-  storage: "the storage quota is exceeded",
-  preparation: "too much time was spent pulling images and inputs",
-} as const;
 
 function Waiting({ lease }: { lease: LeaseView }): JSX.Element {
   const { id, waits_because, devices_min } = lease;
@@ -53,7 +42,7 @@ function stopText(lease: LeaseView): string | undefined {
   const { notice, end_reason } = lease;
   if (!notice)
     return stopReason(lease) && t("This lease was stopped because funds, a budget or the storage quota ran out.");
-  const cause = word(CAUSES[notice.cause] ?? notice.cause);
+  const cause = stopCause(notice);
   if (end_reason) return t("This lease was stopped: {cause}.", { cause });
   return t("This lease will be stopped at {time}, with a grace period of {grace}: {cause}.", {
     time: time(notice.stop_ms),

@@ -158,7 +158,7 @@ function Form(props: FormProps): JSX.Element {
               <Price order={order} quote={quote} />
               <p>
                 {t("It stops after {time}, unless you stop or extend it. Its files stay.", {
-                  time: duration(order.duration_ms),
+                  time: duration(order.duration_ms, "long"),
                 })}
               </p>
             </>

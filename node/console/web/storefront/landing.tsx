@@ -80,7 +80,7 @@ function Model({
           list
           items={[
             row(t("Spot, can be interrupted"), offer.spot_micros),
-            row(t("Reserved in advance"), offer.reserved_micros),
+            offer.reserved_micros !== on_demand_micros && row(t("Reserved in advance"), offer.reserved_micros),
             ...offer.commitments.map(({ months, micros }) => row(t("{months}-month commitment", { months }), micros)),
           ]}
         />

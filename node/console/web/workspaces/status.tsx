@@ -5,6 +5,7 @@ import { withoutCommands } from "../api/errors";
 import type { LiveEvent } from "../api/live";
 import { duration, gpuCount, money, price, size, time } from "../format";
 import { shellWords } from "../leases/order";
+import { stopCause } from "../leases/status";
 import { seesAllTenants } from "../session";
 import { t, word } from "../text";
 import { Badge, Facts, type Tone } from "../ui/layout";
@@ -88,7 +89,11 @@ export function Figures({ workspace, list }: { workspace: View; list?: boolean }
           t(started ? "Cost since start" : "Cost of last run"),
           money(lease.so_far_micros ?? lease.charged_micros, lease.currency),
         ],
-        started && lease?.expires_ms != null && [t("Stops in"), duration(lease.expires_ms - as_of_ms)],
+        started &&
+          lease?.expires_ms != null && [
+            t("Stops in"),
+            duration(Math.min(lease.expires_ms, lease.notice?.stop_ms ?? Infinity) - as_of_ms),
+          ],
         // Earlier snapshots are billed too, so an emptied workspace is not free.
         [t("Billed storage"), size(workspace.billed_bytes)],
         [t("Files saved"), saved(workspace)],
@@ -97,11 +102,17 @@ export function Figures({ workspace, list }: { workspace: View; list?: boolean }
   );
 }
 
-export function Warnings({ of: { warnings, deleted_at_ms: at } }: { of: View }): JSX.Element {
-  // A deletion is the first warning.
-  const reasons = at
-    ? [t("it will be deleted on {time} without a top-up", { time: time(at) }), ...warnings.slice(1)]
-    : warnings;
+export function Warnings({ of: { warnings, deleted_at_ms: at, lease } }: { of: View }): JSX.Element {
+  const notice = lease?.notice;
+  // The view has the facts of two warnings, so those can be translated. A deletion is the first.
+  const translated = (reason: string, index: number): string => {
+    if (at && !index) return t("it will be deleted on {time} without a top-up", { time: time(at) });
+    const isStop = notice && reason.includes(new Date(notice.stop_ms).toISOString().slice(0, 19));
+    return isStop
+      ? t("it will stop at {time}: {cause}", { time: time(notice.stop_ms), cause: stopCause(notice) })
+      : reason;
+  };
+  const reasons = warnings.map(translated);
   return (
     <>
       {reasons.map((reason) => (

@@ -53,7 +53,6 @@ export const leases = {
     "此操作会停止工作负载，且无法撤销。检查点和输出会保留。",
   "{free} of {total} free": "空闲 {free} / {total}",
   "Zone {zone}": "可用区 {zone}",
-  "Launch on {model}": "在 {model} 上启动",
   Default: "默认",
   "This cluster has no GPUs yet.": "此集群还没有 GPU。",
   Utilization: "利用率",
@@ -321,4 +320,5 @@ export const leases = {
     "GPU 费用由您的包期 {reservation} 承担，最长可运行至包期结束。",
   "You would pay for this beside your idle commitment {reservation}, which could run it at no extra charge.":
     "您的包期 {reservation} 正在闲置，使用它无需另外付费；按当前选择则会额外计费。",
+  "Run a job on {model}": "在 {model} 上运行作业",
 } as const;

@@ -130,4 +130,5 @@ export const workspaces = {
     "仅保留当前快照和正在使用的快照，且无法撤销。",
   "Deleted files are billed while a snapshot holds them. A download has the files in /workspace.":
     "已删除的文件只要仍在快照中就会计费。下载内容为 /workspace 中的文件。",
+  "it will stop at {time}: {cause}": "将于 {time} 停止：{cause}",
 };
