@@ -5,7 +5,7 @@ import { AccountBar } from "./account-bar";
 import { noQuorum } from "./api/client";
 import { offline } from "./api/live";
 import { useQuery } from "./api/query";
-import { FundsWarning, useOwnAccount } from "./home/funds";
+import { CommitmentWarnings, FundsWarning, useOwnAccount } from "./home/funds";
 import { OperatorHome } from "./home/operator";
 import { TenantHome } from "./home/tenant";
 import { currentUrl, link } from "./location";
@@ -30,6 +30,7 @@ function Banner({ path }: { path: string }): JSX.Element {
       {text && <p class="banner">{text}</p>}
       <SignInOutcome />
       {path !== "/top-up" && <FundsWarning />}
+      <CommitmentWarnings />
     </div>
   );
 }

@@ -305,7 +305,7 @@ def test_a_commitment_that_takes_the_whole_balance_is_the_default_plan(site, vis
     customer.audit("gallery-committed")
     (commitment,) = page.request.get("/v1/reservations").json()["reservations"]
     idle = customer.t(
-        "You would pay for this beside your idle commitment {reservation}, which could run it at no extra charge.",
+        "You would pay for this while GPUs of your commitment {reservation} are idle.",
         reservation=commitment["id"],
     )
     for path in ("new-service", "launch", "rent"):
@@ -320,6 +320,7 @@ def test_a_commitment_that_takes_the_whole_balance_is_the_default_plan(site, vis
     customer.click("Start workspace")
     customer.reaches("notebook", "running")
     assert page.request.get("/v1/reservations").json()["reservations"][0]["leases"] == []
+    customer.sees("You pay for GPUs while those of your commitment {reservation} are idle.", reservation=commitment["id"])
 
     customer.act("Stop")
     customer.click("Start")

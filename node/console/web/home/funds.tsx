@@ -5,6 +5,7 @@ import { api, body, type Schemas } from "../api/client";
 import { useQuery } from "../api/query";
 import { AccountFigures } from "../billing/account";
 import { duration, money, round } from "../format";
+import { link } from "../location";
 import { seesAllTenants, session } from "../session";
 import { t } from "../text";
 import { TopUpLink } from "../ui/states";
@@ -62,5 +63,27 @@ export function FundsWarning(): JSX.Element | null {
       <span aria-live="off">{text}</span>
       <TopUpLink />
     </div>
+  );
+}
+
+/** Commitments that cost money without being used, or that cannot be used. */
+export function CommitmentWarnings(): JSX.Element {
+  const { idle_reservations: idle = [], suspended_reservations: suspended = [] } = account.value ?? {};
+  const texts = [
+    ...idle.map((reservation) =>
+      t("You pay for GPUs while those of your commitment {reservation} are idle.", { reservation }),
+    ),
+    ...suspended.map((reservation) =>
+      t("Your commitment {reservation} is suspended until the balance covers it.", { reservation }),
+    ),
+  ];
+  return (
+    <>
+      {texts.map((text) => (
+        <p key={text} class="banner">
+          {text} <a href={link("/commitments")}>{t("Details")}</a>
+        </p>
+      ))}
+    </>
   );
 }

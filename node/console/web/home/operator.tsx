@@ -6,7 +6,7 @@ import { useInvoices } from "../billing/invoices";
 import { byCurrency, total } from "../billing/parts";
 import { Months } from "../billing/report";
 import { trialFigures } from "../billing/revenue";
-import { money, number, rate, share } from "../format";
+import { money, number, price, share } from "../format";
 import { link } from "../location";
 import { holders, useGpus } from "../operator/inventory";
 import { t } from "../text";
@@ -30,7 +30,7 @@ function income(accounts: Schemas["AccountView"][], invoices: Schemas["InvoiceTo
   return [
     [t("Revenue this month"), sums.join(" + ") || money(0, first.currency)],
     ...trialFigures(current),
-    [t("Tenants now spend"), rate(hourly, first.currency)],
+    [t("Tenants now spend"), price(hourly, first.currency)],
   ];
 }
 

@@ -1,21 +1,22 @@
 // The fields of the launch form.
 import type { JSX } from "preact";
 import { useId } from "preact/hooks";
-import { api, body, type Schemas } from "../api/client";
+import { api, body } from "../api/client";
 import { useQuery } from "../api/query";
 import { PlanChoice } from "../rent/plan";
 import { session } from "../session";
 import { type Text, t } from "../text";
 import { Field } from "../ui/form";
 import { type Offers, offerLabel } from "./available";
-import { type Draft, type Errors, ofRecipe } from "./order";
+import { type Draft, type Errors, type LeaseRequest, ofRecipe } from "./order";
 import { TenantField } from "./tenant-field";
 
 export interface Form {
   draft: Draft;
   errors: Errors;
   offers: Offers;
-  quote?: Schemas["Quote"];
+  /** The request that was last quoted. */
+  order?: LeaseRequest;
   change: (changes: Partial<Draft>) => void;
 }
 
@@ -101,7 +102,7 @@ export function HardwareFields({ form }: { form: Form }): JSX.Element {
         change={(plan) => form.change({ plan })}
         offer={form.offers.offers.find(({ model }) => model === form.draft.model)}
         currency={form.offers.currency}
-        quote={form.quote}
+        order={form.order}
       />
     </>
   );

@@ -12,7 +12,7 @@ import { type Form, MainFields, MoreFields, NotifyField } from "./launch-fields"
 import { useIdempotentRequest } from "./once";
 import { BLANK, commandLine, type Draft, type LeaseRequest, readDraft } from "./order";
 import { Outlook } from "./outlook";
-import { Price } from "./quote";
+import { Price, pinned } from "./quote";
 import { useDebounced } from "./settled";
 import { UploadField, UploadProgress, useUpload } from "./upload-field";
 
@@ -72,16 +72,15 @@ function LaunchForm({ draft, offers, change }: Omit<Form, "errors">): JSX.Elemen
   };
   const [[more, setMore], form] = [
     useState(Boolean(draft.zone)),
-    { draft, errors, offers, change, quote: quoted.data?.quote },
+    { draft, errors, offers, change, order: quoted.data?.order },
   ];
   const send = (event: SubmitEvent & { currentTarget: HTMLFormElement }): void => {
     event.preventDefault();
     const invalid = event.currentTarget.querySelector<HTMLElement>("[aria-invalid=true]");
     invalid?.closest("details")?.setAttribute("open", "");
     invalid?.focus();
-    // Pin the quoted reservation: if another lease fills it, this one waits rather than paying an unquoted price.
     const current = JSON.stringify(quoted.data?.order) === JSON.stringify(order) ? quoted.data : undefined;
-    if (order && !action.busy) action.run(() => submit(order, current?.quote.reservation));
+    if (order && !action.busy) action.run(() => submit(order, pinned(current?.quote)));
   };
   return (
     <form class="launch" onSubmit={send}>

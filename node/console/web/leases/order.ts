@@ -32,7 +32,7 @@ export type Draft = typeof BLANK;
 export type Errors = Partial<Draft>;
 
 /** A request without a plan uses a matching commitment, and is otherwise on demand. */
-export const PLANS = ["on-demand", "spot"] as const;
+export const PLANS = ["on-demand", "spot", "reserved"] as const;
 export const GPUS_MAX = 1_024;
 const NAME_BYTES_MAX = 63;
 const VARIABLE = /^[A-Za-z_]\w*$/;

@@ -13,6 +13,14 @@ function percent(ppm: number): string {
   return number(ppm / 1e6, { style: "percent", maximumFractionDigits: 4 });
 }
 
+/**
+ * The reservation for a request to name: if another lease fills it, this one waits rather than paying an unquoted price.
+ * A commitment that is used by default is not named, because the lease would then end with it.
+ */
+export function pinned(quote?: Quote): string | undefined {
+  return (!quote?.guest && quote?.reservation) || undefined;
+}
+
 /** Uploads are not billed. */
 export function storageNote(microsPerGbMonth: number, currency: string): string {
   return t("Workspaces, volumes, saved images, checkpoints and outputs cost {price} per GB-month extra.", {
@@ -20,11 +28,17 @@ export function storageNote(microsPerGbMonth: number, currency: string): string 
   });
 }
 
-function notes({ fees, currency, overage, reservation }: Quote): string[] {
+function notes({ fees, currency, overage, reservation, guest }: Quote): string[] {
   const [storage, transfer] = [fees?.storage_micros_per_gb_month, fees?.transfer_micros_per_gb];
   return [
     overage && t("No reservation has room for this lease, so it is billed on demand."),
-    reservation && t("Your commitment {reservation} pays for the GPUs, until it ends.", { reservation }),
+    reservation &&
+      t(
+        guest
+          ? "Your commitment {reservation} pays for the GPUs. If it ends or is needed for other work, on-demand prices apply."
+          : "{reservation} pays for the GPUs, and the lease cannot outlast it.",
+        { reservation },
+      ),
     fees?.discount_ppm && t("Rates include a discount of {percent}.", { percent: percent(fees.discount_ppm) }),
     fees?.included_tax_ppm && t("Prices include {percent} tax.", { percent: percent(fees.included_tax_ppm) }),
     !reservation && fees?.minimum_ms && t("At least {time} is billed.", { time: duration(fees.minimum_ms) }),
@@ -73,10 +87,9 @@ export function Price({ quote, order }: { quote: Quote; order: Size }): JSX.Elem
       />
       {quote.idle_reservation && (
         <p class="callout warn">
-          {t(
-            "You would pay for this beside your idle commitment {reservation}, which could run it at no extra charge.",
-            { reservation: quote.idle_reservation },
-          )}
+          {t("You would pay for this while GPUs of your commitment {reservation} are idle.", {
+            reservation: quote.idle_reservation,
+          })}
         </p>
       )}
       <ul class="muted">

@@ -129,7 +129,9 @@ function Form(props: FormProps): JSX.Element {
         />
         {offer && (
           <PlanChoice
-            {...{ offer, currency, quote }}
+            offer={offer}
+            currency={currency}
+            order={quoted.data?.order}
             label={t("Choose a plan")}
             value={draft.plan ?? ""}
             change={(plan) => setParameters({ plan })}

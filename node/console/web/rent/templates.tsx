@@ -109,7 +109,7 @@ export function TemplateLinks(): JSX.Element {
   return (
     <Loaded query={useCatalog()}>
       {(catalog) => (
-        <div class="cards">
+        <div class="cards in-one-row">
           {templatesOf(catalog).map((template) => (
             <a key={template.id} class="choice" href={link("/rent", { template: template.id })}>
               <TemplateCard {...template} />

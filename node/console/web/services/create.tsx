@@ -96,7 +96,7 @@ function ServiceForm(form: Omit<Form, "errors">): JSX.Element {
   return (
     <form class="launch" onSubmit={send}>
       <Card title={t("Workload")}>
-        <Fields form={{ ...form, errors, quote: quoted.data?.quote }} />
+        <Fields form={{ ...form, errors, order: quoted.data?.order }} />
         <UploadField upload={upload} />
       </Card>
       <Card title={t("One instance for one hour")}>

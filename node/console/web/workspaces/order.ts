@@ -3,6 +3,7 @@ import { api, body, type Schemas } from "../api/client";
 import { type Query, useQuery } from "../api/query";
 import { GPUS_MAX, type LeaseRequest, PLANS } from "../leases/order";
 import { parseCount, parseDuration } from "../leases/parse";
+import { pinned } from "../leases/quote";
 import { useDebounced } from "../leases/settled";
 import type { View } from "./status";
 
@@ -66,7 +67,7 @@ export function useStartQuote(typed: StartDraft, tenant?: string, last?: View["r
   return useQuery([draft, tenant], load, { keep: true, everyMs: REFRESH_MS });
 }
 
-/** A start names the quoted commitment: if another lease fills that, it waits rather than paying an unquoted price. */
+/** The reservation for a start to name, if the quote is that of `draft`. */
 export function quotedReservation(draft: StartDraft, quoted?: Quoted): string | undefined {
-  return (JSON.stringify(quoted?.draft) === JSON.stringify(draft) && quoted?.quote.reservation) || undefined;
+  return JSON.stringify(quoted?.draft) === JSON.stringify(draft) ? pinned(quoted?.quote) : undefined;
 }

@@ -63,7 +63,7 @@ function Fields(props: Offers & { workspace: View; choiceRef: { current: Choice 
           change={(plan) => change({ plan })}
           offer={models?.length === 1 ? offers.find(({ model }) => model === models[0]) : undefined}
           currency={currency}
-          quote={quoted.data?.quote}
+          order={quoted.data?.order}
         />
       )}
       <details class="more">

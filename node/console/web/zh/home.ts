@@ -38,4 +38,8 @@ export const home = {
     "已为您的包期和运行中的任务预留 {amount}。如需使用其他资源，请先充值。",
   "{amount} is held for your commitments and running work. The rest of the balance lasts {time}.":
     "已为您的包期和运行中的任务预留 {amount}。其余余额还可使用 {time}。",
+  "You pay for GPUs while those of your commitment {reservation} are idle.":
+    "您正在为 GPU 另行付费，而包期 {reservation} 的 GPU 仍在闲置。",
+  "Your commitment {reservation} is suspended until the balance covers it.":
+    "您的包期 {reservation} 已暂停，余额足够后将恢复。",
 };

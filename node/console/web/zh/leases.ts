@@ -316,9 +316,11 @@ export const leases = {
   "Workspaces, volumes, saved images, checkpoints and outputs cost {price} per GB-month extra.":
     "工作空间、存储卷、已保存的镜像、检查点和输出另按每 GB·月 {price} 计费。",
   "Copying checkpoints to another zone costs {price} per GB extra.": "跨可用区复制检查点另按每 GB {price} 计费。",
-  "Your commitment {reservation} pays for the GPUs, until it ends.":
-    "GPU 费用由您的包期 {reservation} 承担，最长可运行至包期结束。",
-  "You would pay for this beside your idle commitment {reservation}, which could run it at no extra charge.":
-    "您的包期 {reservation} 正在闲置，使用它无需另外付费；按当前选择则会额外计费。",
   "Run a job on {model}": "在 {model} 上运行作业",
+  "Your commitment {reservation} pays for the GPUs. If it ends or is needed for other work, on-demand prices apply.":
+    "GPU 费用由您的包期 {reservation} 承担。包期结束或需让给其他任务时，将转为按需计费。",
+  "{reservation} pays for the GPUs, and the lease cannot outlast it.":
+    "GPU 费用由 {reservation} 承担，租约不能超出其期限。",
+  "You would pay for this while GPUs of your commitment {reservation} are idle.":
+    "您的包期 {reservation} 仍有 GPU 闲置，而当前选择会另行计费。",
 } as const;

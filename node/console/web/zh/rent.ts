@@ -31,4 +31,5 @@ export const rent = {
   "Pay by the second, and stop at any time.": "按秒计费，随时可停。",
   "Cheaper, but can be interrupted.": "价格更低，但可能被中断。",
   "Save up to {percent} with a commitment": "包年包月最高可省 {percent}",
+  "Your reservation": "您的预留",
 };
