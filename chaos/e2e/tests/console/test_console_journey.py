@@ -293,9 +293,8 @@ def test_a_commitment_that_takes_the_whole_balance_is_the_default_plan(site, vis
     expect(customer.option(customer.t("On demand"))).to_be_checked()
     customer.audit("gallery")
     tenant = page.request.get("/v1/session").json()["tenant"]
-    order = {"tenant": tenant, "models": ["a100"], "devices": 1, "months": 1}
-    total = site.shop.operator.ok("POST", "/v1/reservations/quote", order)["total_micros"] / 1e6
-    site.shop.cluster.ok("credit", "add", tenant, f"{total:.2f}", "--reference", tenant)
+    # Exactly 730 hours at 6.72.
+    site.shop.cluster.ok("credit", "add", tenant, "4905.60", "--reference", tenant)
     customer.buy_commitment("a100", "¥6.72")
     expect(customer.bar).to_contain_text(re.compile(rf"¥4,9\d\d\.\d\d{customer.t('of it held')}"))
 
@@ -340,6 +339,8 @@ def test_a_commitment_that_takes_the_whole_balance_is_the_default_plan(site, vis
         expect(customer.main).not_to_contain_text(customer.t(text))
     customer.audit("home-committed")
     customer.act("Stop")
+    customer.reaches("notebook", "stopped")
+    site.shop.operator.ok("POST", f"/v1/reservations/{commitment['id']}/waive")
 
 
 def test_a_workspace_is_extended_and_its_snapshots_are_downloaded_and_deleted(site, visit, tmp_path):

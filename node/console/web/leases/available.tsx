@@ -31,15 +31,19 @@ export function useListed(): Schemas["PublicModel"][] | undefined {
 }
 
 /** What comes with one GPU. */
-export function resources({ cpu_milli, host_memory_mib, disk_bytes }: Schemas["PublicModel"]): string {
+export function Resources({
+  of: { cpu_milli, host_memory_mib, disk_bytes },
+}: {
+  of: Schemas["PublicModel"];
+}): JSX.Element {
   const count = cores(cpu_milli);
-  return [
-    t(count === "1" ? "1 CPU core" : "{count} CPU cores", { count }),
-    t("{size} memory", { size: memory(host_memory_mib) }),
-    disk_bytes && t("{size} disk", { size: size(disk_bytes) }),
-  ]
-    .filter(Boolean)
-    .join(" · ");
+  return (
+    <small class="resources muted">
+      <span>{t(count === "1" ? "1 CPU core" : "{count} CPU cores", { count })}</span>{" "}
+      <span>{t("{size} memory", { size: memory(host_memory_mib) })}</span>{" "}
+      {disk_bytes ? <span>{t("{size} disk", { size: size(disk_bytes) })}</span> : null}
+    </small>
+  );
 }
 
 /** A model in a list of options. */
@@ -83,7 +87,7 @@ function Model({ offer, currency, listed }: ModelProps): JSX.Element {
       actions={<span class={`badge ${offer.free ? "good" : "warn"}`}>{free(offer)}</span>}
     >
       <div class="stack">
-        {listed && <p class="muted">{resources(listed)}</p>}
+        {listed && <Resources of={listed} />}
         <dl class="offer-prices">
           {prices.map(
             ([title, micros]) =>

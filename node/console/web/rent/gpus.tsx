@@ -3,7 +3,7 @@ import type { JSX } from "preact";
 import { api, body, type Schemas } from "../api/client";
 import { type Query, useQuery } from "../api/query";
 import { gpuMemory, gpuName, price } from "../format";
-import { type Offers, resources } from "../leases/available";
+import { type Offers, Resources } from "../leases/available";
 import { t } from "../text";
 import { Choices } from "../ui/choices";
 import { Field } from "../ui/form";
@@ -55,7 +55,7 @@ export function GpuChoice({ label, offers, currency, model, count, idle, listed,
         </span>
         <strong class="rate">{price(hourly(offer) ?? 0, currency)}</strong>
         <span>{t("{size} GPU memory", { size: gpuMemory(offer.memory_mib) })}</span>
-        {details && <small>{resources(details)}</small>}
+        {details && <Resources of={details} />}
       </>
     );
   };

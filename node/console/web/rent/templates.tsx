@@ -61,7 +61,7 @@ function variants({ name, template }: Schemas["TemplateView"], catalog: string[]
     return {
       id: index ? `${name}:${image}` : name,
       title: images.length > 1 ? `${title} + ${framework}` : title,
-      about: framework ? `${t(about)} ${t("Comes with {framework}.", { framework })}` : t(about),
+      about: framework && images.length === 1 ? `${t(about)} ${t("Comes with {framework}.", { framework })}` : t(about),
       picture: index ? "network" : picture,
       name: name === "jupyter" ? "notebook" : name,
       programs: [name],

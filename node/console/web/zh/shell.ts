@@ -1,5 +1,5 @@
 export const shell = {
-  Launch: "启动",
+  Launch: "启动作业",
   Leases: "租约",
   "Available GPUs": "可用 GPU",
   Usage: "用量",
