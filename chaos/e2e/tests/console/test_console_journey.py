@@ -333,7 +333,7 @@ def test_a_commitment_that_takes_the_whole_balance_is_the_default_plan(site, vis
     # This takes most of the trial credit, which is all that is not held.
     site.shop.cluster.ok("credit", "charge", tenant, "4.5", "--reference", f"{tenant}-fee")
     customer.go("Home")
-    held = CHINESE["of it held"][-3:] if customer.language == "zh" else "is held for your commitments"
+    held = {"en": "is held for your commitments", "zh": "已为您的包期"}[customer.language]
     expect(page.locator(".notices")).to_contain_text(held)
     for text in ("Little or no balance is left.", "Not spending"):
         expect(customer.main).not_to_contain_text(customer.t(text))
