@@ -319,7 +319,9 @@ def test_a_commitment_that_takes_the_whole_balance_is_the_default_plan(site, vis
     customer.click("Start workspace")
     customer.reaches("notebook", "running")
     assert page.request.get("/v1/reservations").json()["reservations"][0]["leases"] == []
-    customer.sees("You pay for GPUs while those of your commitment {reservation} are idle.", reservation=commitment["id"])
+    customer.sees(
+        "You pay for GPUs while those of your commitment {reservation} are idle.", reservation=commitment["id"]
+    )
 
     customer.act("Stop")
     customer.click("Start")
@@ -335,8 +337,7 @@ def test_a_commitment_that_takes_the_whole_balance_is_the_default_plan(site, vis
     customer.go("Home")
     held = {"en": "is held for your commitments", "zh": "已为您的包期"}[customer.language]
     expect(page.locator(".notices")).to_contain_text(held)
-    for text in ("Little or no balance is left.", "Not spending"):
-        expect(customer.main).not_to_contain_text(customer.t(text))
+    expect(customer.main).not_to_contain_text(customer.t("Little or no balance is left."))
     customer.audit("home-committed")
     customer.act("Stop")
     customer.reaches("notebook", "stopped")
@@ -375,6 +376,11 @@ def test_a_workspace_is_extended_and_its_snapshots_are_downloaded_and_deleted(si
     billed = page.locator(".figures > div").filter(has_text=customer.t("Billed storage"))
     expect(billed).to_contain_text(re.compile(r"3(\.\d)? MB"))
     customer.audit("snapshots")
+    customer.go("Home")
+    customer.sees("Time remaining")
+    expect(customer.main).not_to_contain_text(customer.t("Not spending"))
+    customer.audit("home-storage")
+    page.go_back()
     with page.expect_download() as started:
         customer.click("Download {name}", name=f"#{full}")
     with tarfile.open(started.value.path()) as archive:
@@ -436,7 +442,7 @@ def test_the_operators_logo_headline_and_help_link_are_shown(site, visit):
     customer = visit()
     page, help_url = customer.page, "https://gpu.example.test/help"
     brand = {"logo_url": "/logo.svg", "headline": MARKUP, "help_url": help_url}
-    logo = '<svg xmlns="http://www.w3.org/2000/svg" width="60" height="40"><circle cx="30" cy="20" r="18" fill="red"/></svg>'
+    logo = '<svg xmlns="http://www.w3.org/2000/svg" width="60" height="40"><circle cx="30" cy="20" r="18"/></svg>'
     page.route("**/logo.svg", lambda route: route.fulfill(body=logo, content_type="image/svg+xml"))
     page.route("**/v1/public", lambda route: route.fulfill(json=route.fetch().json() | brand))
 

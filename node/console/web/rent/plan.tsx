@@ -41,9 +41,13 @@ export function PlanChoice({ value, change, offer, currency, order, label, child
   const prepaid = usePrepaidPlan(order);
   const onDemandPlan = prepaid === "" ? "on-demand" : "";
   const shown = { spot: "spot", "on-demand": onDemandPlan, reserved: prepaid }[value] ?? "";
-  const perGpu = (micros?: number | null): string | false =>
-    micros != null && t("{price} per GPU", { price: price(micros, currency) });
-  const option = (value: string, title: Text, cost: string | false, about: Text): Option => ({
+  const perGpu = (micros?: number | null): ComponentChildren =>
+    micros != null && (
+      <>
+        <span class="whole">{price(micros, currency)}</span> <small class="whole">{t("per GPU")}</small>
+      </>
+    );
+  const option = (value: string, title: Text, cost: ComponentChildren, about: Text): Option => ({
     value,
     view: (
       <>

@@ -24,7 +24,7 @@ export const rent = {
   "reserved for you": "已为您预留",
   "waits for a free GPU": "需排队等待",
   "Prepare code and data first, and add a GPU at the next start.": "先准备代码和数据，下次启动时再添加 GPU。",
-  "{price} per GPU": "每个 GPU {price}",
+  "per GPU": "每卡",
   "Your commitment": "您的包期",
   "No extra charge": "不另收费",
   "Uses GPUs that you already pay for.": "使用您已包下的 GPU。",
