@@ -5,7 +5,7 @@ import { AccountBar } from "./account-bar";
 import { noQuorum } from "./api/client";
 import { offline } from "./api/live";
 import { useQuery } from "./api/query";
-import { FundsWarning, useOwnAccount } from "./home/funds";
+import { CommitmentWarnings, FundsWarning, useOwnAccount } from "./home/funds";
 import { OperatorHome } from "./home/operator";
 import { TenantHome } from "./home/tenant";
 import { currentUrl, link } from "./location";
@@ -13,7 +13,8 @@ import { Menu } from "./menu";
 import { ROUTES, type Route } from "./pages";
 import { seesAllTenants } from "./session";
 import { SignInOutcome } from "./sign-in";
-import { brand, loadStorefront } from "./storefront/public";
+import { Brand } from "./storefront/brand";
+import { loadStorefront } from "./storefront/public";
 import { t } from "./text";
 import { Page } from "./ui/layout";
 import { Empty } from "./ui/states";
@@ -29,6 +30,7 @@ function Banner({ path }: { path: string }): JSX.Element {
       {text && <p class="banner">{text}</p>}
       <SignInOutcome />
       {path !== "/top-up" && <FundsWarning />}
+      <CommitmentWarnings />
     </div>
   );
 }
@@ -61,7 +63,7 @@ export function Shell(): JSX.Element {
         </button>
         <div class="row spread">
           <a class="brand" href={link("/")}>
-            {brand()}
+            <Brand />
           </a>
           <button type="button" class="small toggle" aria-expanded={open} onClick={() => setOpen(!open)}>
             {t("Menu")}

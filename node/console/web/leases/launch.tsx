@@ -12,7 +12,7 @@ import { type Form, MainFields, MoreFields, NotifyField } from "./launch-fields"
 import { useIdempotentRequest } from "./once";
 import { BLANK, commandLine, type Draft, type LeaseRequest, readDraft } from "./order";
 import { Outlook } from "./outlook";
-import { Price } from "./quote";
+import { Price, pinned } from "./quote";
 import { useDebounced } from "./settled";
 import { UploadField, UploadProgress, useUpload } from "./upload-field";
 
@@ -70,15 +70,17 @@ function LaunchForm({ draft, offers, change }: Omit<Form, "errors">): JSX.Elemen
     );
     location.hash = link(`/leases/${lease}`);
   };
-  const [[more, setMore], form] = [useState(Boolean(draft.zone)), { draft, errors, offers, change }];
+  const [[more, setMore], form] = [
+    useState(Boolean(draft.zone)),
+    { draft, errors, offers, change, order: quoted.data?.order },
+  ];
   const send = (event: SubmitEvent & { currentTarget: HTMLFormElement }): void => {
     event.preventDefault();
     const invalid = event.currentTarget.querySelector<HTMLElement>("[aria-invalid=true]");
     invalid?.closest("details")?.setAttribute("open", "");
     invalid?.focus();
-    // Pin the quoted reservation: if another lease fills it, this one waits rather than paying an unquoted price.
     const current = JSON.stringify(quoted.data?.order) === JSON.stringify(order) ? quoted.data : undefined;
-    if (order && !action.busy) action.run(() => submit(order, current?.quote.reservation));
+    if (order && !action.busy) action.run(() => submit(order, pinned(current?.quote)));
   };
   return (
     <form class="launch" onSubmit={send}>
@@ -86,7 +88,11 @@ function LaunchForm({ draft, offers, change }: Omit<Form, "errors">): JSX.Elemen
         <MainFields form={form} />
         <UploadField upload={upload} />
         <NotifyField form={form} />
-        <details open={more || Boolean(draft.recipe)} onToggle={(event) => setMore(event.currentTarget.open)}>
+        <details
+          class="more"
+          open={more || Boolean(draft.recipe)}
+          onToggle={(event) => setMore(event.currentTarget.open)}
+        >
           <summary>{t("More options")}</summary>
           <MoreFields form={form} />
         </details>
@@ -102,9 +108,10 @@ function LaunchForm({ draft, offers, change }: Omit<Form, "errors">): JSX.Elemen
         </Card>
         {/* `holdfast run` uploads files, but needs a command. */}
         {order && !(upload.files.size && order.kind === "session") && (
-          <Card title={t("Equivalent command")}>
+          <details class="more">
+            <summary>{t("Equivalent command")}</summary>
             <Copyable text={commandLine(order, upload.files.size ? "run" : "lease")} />
-          </Card>
+          </details>
         )}
       </div>
     </form>

@@ -3,8 +3,9 @@ import type { JSX } from "preact";
 import type { Schemas } from "../api/client";
 import { withoutCommands } from "../api/errors";
 import type { LiveEvent } from "../api/live";
-import { bytes, duration, money, rate, time } from "../format";
+import { duration, gpuCount, money, price, size, time } from "../format";
 import { shellWords } from "../leases/order";
+import { stopCause } from "../leases/status";
 import { seesAllTenants } from "../session";
 import { t, word } from "../text";
 import { Badge, Facts, type Tone } from "../ui/layout";
@@ -60,7 +61,9 @@ export function State({ of: { state, name } }: { of: View }): JSX.Element {
 
 /** The GPUs that it has, or else those of its next start. */
 export function hardware(view: View): string {
-  return view.gpus === "none" ? t("No GPU") : (view.gpus ?? "–").toUpperCase().replace("X", " × ");
+  if (view.gpus === "none") return t("No GPU");
+  const [, count, models = ""] = /^([\d.-]+)x\(?(.+?)\)?$/.exec(view.gpus ?? "") ?? [];
+  return count ? gpuCount(count, models === "any" ? [] : models.split("|")) : (view.gpus ?? "–");
 }
 
 /** The age of the last save, if a node may have newer files (`dirty_on`). A node failure would lose those. */
@@ -77,24 +80,39 @@ export function Figures({ workspace, list }: { workspace: View; list?: boolean }
       list={list}
       items={[
         [t(started ? "GPUs" : "Next start"), hardware(workspace)],
-        started && lease?.micros_per_hour != null && [t("Rate"), rate(lease.micros_per_hour, lease.currency)],
+        started &&
+          lease?.micros_per_hour != null && [
+            t("Rate"),
+            lease.reservation ? t("Your commitment") : price(lease.micros_per_hour, lease.currency),
+          ],
         lease && [
           t(started ? "Cost since start" : "Cost of last run"),
           money(lease.so_far_micros ?? lease.charged_micros, lease.currency),
         ],
-        started && lease?.expires_ms != null && [t("Stops in"), duration(lease.expires_ms - as_of_ms)],
-        [t("Size"), bytes(workspace.bytes)],
+        started &&
+          lease?.expires_ms != null && [
+            t("Stops in"),
+            duration(Math.min(lease.expires_ms, lease.notice?.stop_ms ?? Infinity) - as_of_ms),
+          ],
+        // Earlier snapshots are billed too, so an emptied workspace is not free.
+        [t("Billed storage"), size(workspace.billed_bytes)],
         [t("Files saved"), saved(workspace)],
       ]}
     />
   );
 }
 
-export function Warnings({ of: { warnings, deleted_at_ms: at } }: { of: View }): JSX.Element {
-  // A deletion is the first warning.
-  const reasons = at
-    ? [t("it will be deleted on {time} without a top-up", { time: time(at) }), ...warnings.slice(1)]
-    : warnings;
+export function Warnings({ of: { warnings, deleted_at_ms: at, lease } }: { of: View }): JSX.Element {
+  const notice = lease?.notice;
+  // The view has the facts of two warnings, so those can be translated. A deletion is the first.
+  const translated = (reason: string, index: number): string => {
+    if (at && !index) return t("it will be deleted on {time} without a top-up", { time: time(at) });
+    const isStop = notice && reason.includes(new Date(notice.stop_ms).toISOString().slice(0, 19));
+    return isStop
+      ? t("it will stop at {time}: {cause}", { time: time(notice.stop_ms), cause: stopCause(notice) })
+      : reason;
+  };
+  const reasons = warnings.map(translated);
   return (
     <>
       {reasons.map((reason) => (
