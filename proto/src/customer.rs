@@ -11,6 +11,7 @@ macro_rules! named {
     )*};
 }
 
+pub mod auto_top_up;
 pub mod mail;
 pub mod member;
 pub mod payment;
@@ -81,4 +82,6 @@ pub enum CustomerAction {
     MailDone(Vec<MailId>),
     /// An administrator makes a user the owner of a resource.
     Transfer(TenantId, Resource, String),
+    /// An administrator or a voter changes a tenant's automatic top-up.
+    AutoTopUp(TenantId, auto_top_up::AutoTopUpAction),
 }

@@ -15,6 +15,7 @@ use crate::billing::account::{Cause, Notice};
 use crate::billing::runtime::{RankReport, RunTime};
 use crate::check::CheckResult;
 use crate::checkpoint::{CheckpointSet, OutputHistory};
+use crate::customer::auto_top_up::AutoTopUp;
 use crate::customer::mail::{Contact, Mail, MailId, MailTopic};
 use crate::customer::member::Membership;
 use crate::customer::payment::OnlinePayment;
@@ -295,6 +296,8 @@ fields! {
     imex_channel: u32 = version::RELEASE_0_4;
     /// Lease: the ranks of its current placement use that channel.
     uses_imex: bool = version::RELEASE_0_4;
+    /// Tenant: its automatic top-up.
+    auto_top_up: Box<AutoTopUp> = version::RELEASE_0_4;
 }
 
 impl Fields {

@@ -141,6 +141,8 @@ fn allowed_for_customer(action: &CustomerAction) -> Allowed<'_> {
         | Action::SetAddress(tenant, _) => Allowed::TenantOf(tenant),
         Action::MemberToken(_, token) => token.tenant.as_ref().map_or(Allowed::Operator, Allowed::TenantOf),
         Action::SetLanguage(_) => Allowed::Bearer,
+        Action::AutoTopUp(tenant, crate::customer::auto_top_up::AutoTopUpAction::TurnOff) => Allowed::TenantOf(tenant),
+        Action::AutoTopUp(..) => Allowed::Voter,
     }
 }
 

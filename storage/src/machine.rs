@@ -4,6 +4,7 @@
 //! Nothing here may depend on clocks, randomness, I/O or hash map order.
 
 pub mod array;
+mod auto_top_up;
 pub mod billing;
 pub mod calendar;
 mod check;

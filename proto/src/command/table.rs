@@ -235,7 +235,9 @@ fn setting_version(setting: &Setting) -> Option<u32> {
             Some(crate::version::RESILIENCE)
         }
         Setting::Gate(_) => Some(crate::version::ARRAYS),
-        Setting::Customer(action) if matches!(**action, CustomerAction::Transfer(..)) => {
+        Setting::Customer(action)
+            if matches!(**action, CustomerAction::Transfer(..) | CustomerAction::AutoTopUp(..)) =>
+        {
             Some(crate::version::RELEASE_0_4)
         }
         Setting::Customer(_) => Some(SELF_SERVICE),

@@ -10,6 +10,7 @@ mod account;
 mod admission;
 mod array;
 mod attempt;
+mod auto_top_up;
 mod billing;
 mod check;
 mod checkpoint;
@@ -74,6 +75,7 @@ pub(super) fn decide(draft: &mut Draft, envelope: &Envelope) -> Result<(), Rejec
     owner::store(draft, &envelope.principal, command);
     volume::interruption::follow(draft, command);
     billing::write_off_rounding(draft);
+    auto_top_up::stop_after_payouts(draft);
     mail::queue(draft);
     Ok(())
 }

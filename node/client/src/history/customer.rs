@@ -13,6 +13,14 @@ pub(super) fn describe(FieldsSet { entity, fields }: &FieldsSet) -> Option<Strin
             ApplicationStatus::Rejected => format!("the sign-up of {person} was rejected"),
         },
         Entity::Person(person) => format!("the email settings of {person} were changed"),
+        Entity::Tenant(tenant) if let Some(setting) = &fields.auto_top_up => {
+            let status = match (&setting.mandate, &setting.charge) {
+                (None, _) => "off",
+                (Some(_), None) => "on",
+                (Some(_), Some(_)) => "charging",
+            };
+            format!("automatic top-up of tenant {tenant} is {status}")
+        }
         Entity::Tenant(tenant) if fields.contact.is_some() => {
             format!("the email settings of tenant {tenant} were changed")
         }

@@ -30,6 +30,7 @@ pub(super) fn decide(draft: &mut Draft, principal: &Principal, action: &Customer
         CustomerAction::RemoveMember(tenant, user) => member::remove(draft, principal, tenant, user)?,
         CustomerAction::Share(tenant, resource, is_shared) => owner::share(draft, tenant, resource, *is_shared)?,
         CustomerAction::Transfer(tenant, resource, user) => super::transfer::decide(draft, tenant, resource, user)?,
+        CustomerAction::AutoTopUp(tenant, action) => super::auto_top_up::decide(draft, tenant, action)?,
         CustomerAction::SetAddress(tenant, address) => {
             account::set(draft, tenant, &AccountChange::Address(address.clone()))?
         }

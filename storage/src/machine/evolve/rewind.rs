@@ -250,6 +250,7 @@ impl Rewind {
         back(&mut fields.leaving_until, self.by);
         back(&mut fields.disks_until, self.by);
         self.clamp(&mut fields.quorum_since);
+        self.clamp(fields.auto_top_up.iter_mut().flat_map(|setting| &mut setting.recent));
         self.clamp(fields.last_heard.iter_mut().chain(&mut fields.idle_warned));
         self.clamp(fields.stall.iter_mut().flat_map(|stall| &mut stall.since));
         // Clear stall reports: with clamped times, they could be mistaken for reports on a later attempt. Nodes resend

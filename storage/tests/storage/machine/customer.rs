@@ -29,6 +29,10 @@ pub(super) fn command(world: &World, words: &Words) -> Result<Command, String> {
     let contact = json!({ "email": email, "language": or("language", "en") });
     let token = json!({ "token": tenant_token(words.opt("session").unwrap_or(subject)), "secret": Digest::default(),
         "role": or("role", "member"), "tenant": tenant, "note": "", "expires": world.now_ms + 86_400_000 });
+    let revision: u64 = or("revision", "0").parse().unwrap();
+    let timeline = words
+        .opt("timeline")
+        .map_or_else(|| world.machine.state().timeline(), str::to_owned);
     let action = match verb.as_str() {
         "storefront" => json!({ "set-storefront": value }),
         "sign-up" => json!({ "sign-up": [subject, { "tenant": tenant, "status": "approved", "created": 0,
@@ -43,6 +47,12 @@ pub(super) fn command(world: &World, words: &Words) -> Result<Command, String> {
         "remove" => json!({ "remove-member": [tenant, subject] }),
         "share" => json!({ "share": [tenant, value, subject == "on"] }),
         "transfer" => json!({ "transfer": [tenant, value, subject] }),
+        "auto-on" => json!({ "auto-top-up": [tenant, { "turn-on": [revision, { "payment": subject, "micros": micros,
+            "below_micros": super::billing::micros(or("below", "0"))?, "currency": currency, "timeline": timeline }] }] }),
+        "auto-off" => json!({ "auto-top-up": [subject, "turn-off"] }),
+        "auto-fail" => json!({ "auto-top-up": [subject, { "fail": revision }] }),
+        "charge" => json!({ "auto-top-up": [tenant, { "begin": { "payment": subject, "revision": revision } }] }),
+        "finish" => json!({ "auto-top-up": [tenant, { "finish": [subject, words.opt("failure")] }] }),
         "pay" => json!({ "pay": [subject, { "tenant": tenant, "micros": micros, "currency": currency, "note": "" }] }),
         "take" | "return" => {
             json!({ "reverse": { "payment": or("of", "pi"), "reference": subject, "reversal": { "micros": micros,
