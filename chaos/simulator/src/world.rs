@@ -5,6 +5,7 @@
 //! the checkers.
 
 pub mod assembly;
+mod auto_top_up;
 pub mod checkpoint_files;
 mod checkpoints;
 pub mod clients;

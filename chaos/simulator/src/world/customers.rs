@@ -16,9 +16,10 @@ use holdfast_proto::id::{Digest, NodeId, TokenId};
 use holdfast_proto::lease::Plan;
 use holdfast_proto::tenant::{AccessToken, Principal, Role};
 use holdfast_proto::time::Span;
-use holdfast_proto::version::SELF_SERVICE;
+use holdfast_proto::version::{RELEASE_0_4, SELF_SERVICE};
 use holdfast_storage::machine::State;
 
+use super::auto_top_up::Charges;
 use super::cluster::Cluster;
 use super::{clients, heal};
 use crate::random::Stream;
@@ -36,14 +37,23 @@ const MICROS: u64 = 100_000;
 
 pub(super) async fn run(cluster: Cluster) {
     let mut rng = runtime::stream("customer", &[]);
+    let (tenant, mut charges) = (setup::name(TENANT), Charges::default());
     while !cluster.is_closed() {
         // Wait for a leader whose cluster version (`level`) supports self-service.
         let leader = heal::leader(&cluster).map(|(node, live)| (node, live.state()));
         if let Some((node, state)) = leader.filter(|(_, state)| state.cluster.level >= SELF_SERVICE) {
-            if let Err(problem) = check(&state) {
+            if let Err(problem) = check(&state).and_then(|()| charges.check(&state, &tenant)) {
                 return cluster.judge.violate("customers", problem);
             }
-            if let Some(envelope) = next_command(&state, node, &mut rng) {
+            let envelope = match state.cluster.level >= RELEASE_0_4 && rng.chance(300) {
+                true => {
+                    // Ten payments exceed the funds, so a charge is always due.
+                    let payment = (format!("provider:{}", rng.below(8)), 10 * MICROS);
+                    Some(charges.next_command(&state, node, &tenant, payment, &mut rng))
+                }
+                false => next_command(&state, node, &mut rng),
+            };
+            if let Some(envelope) = envelope {
                 // Ignore the result: the next iteration reads the state again.
                 let _ = runtime::timeout(Duration::from_secs(3), clients::propose_at_origin(&cluster, &envelope)).await;
             }
