@@ -1,4 +1,4 @@
-"""Stripe on loopback: the Checkout API, a hosted page with a Pay button, and signed events.
+"""Stripe on loopback: the Checkout and PaymentIntent APIs, a hosted page with a Pay button, and signed events.
 
 with StripeMock() as stripe:
     config.write_text(stripe.config(directory))   # the [payments.stripe] section
@@ -16,6 +16,7 @@ import secrets
 import ssl
 import threading
 import time
+from collections.abc import Callable
 from contextlib import closing
 from http.client import HTTPSConnection
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
@@ -29,6 +30,7 @@ from cluster import HOST, TIMEOUT, Node
 # Imported by name because the linter's environment lacks the library.
 LIBRARY = importlib.import_module("stripe")
 PARAMS = importlib.import_module("stripe.params.checkout")
+INTENT_PARAMS = importlib.import_module("stripe.params")
 
 Json = dict[str, Any]
 # From https://docs.stripe.com/currencies, in Stripe's units.
@@ -38,6 +40,10 @@ MULTIPLE = {"isk": 100, "ugx": 100, "bhd": 10, "jod": 10, "kwd": 10, "omr": 10, 
 
 class InvalidRequestError(Exception):
     """Its arguments are Stripe's error code and message."""
+
+
+class CardError(Exception):
+    """Its argument is Stripe's error object."""
 
 
 def require(condition: object, message: str, code: str = "parameter_invalid") -> None:
@@ -61,8 +67,9 @@ def typed(value: Any, kind: Any, path: str = "") -> Any:
     """Converts a decoded parameter to a generated type."""
     origin, args = get_origin(kind), get_args(kind)
     # A union's first member is the exact type; `str` follows it for values that are newer than the library.
+    # The empty string, which unsets a parameter, may precede it.
     if origin in (NotRequired, Union, UnionType):
-        return typed(value, args[0], path)
+        return typed(value, next(arg for arg in args if arg != Literal[""]), path)
     if origin is list:
         return [typed(value[str(index)], args[0], path) for index in range(len(value))]
     if origin is dict:
@@ -111,6 +118,14 @@ class StripeMock(ThreadingHTTPServer):
         self.sessions: dict[str, Json] = {}
         self.parameters: dict[str, Json] = {}
         self.idempotent: dict[str, str] = {}
+        # By ID. The lock orders their changes, as Stripe does.
+        self.intents: dict[str, Json] = {}
+        self.lock = threading.Lock()
+        # Each saved card's customer, and the error code with which its bank declines.
+        self.cards: dict[str, str] = {}
+        self.declines: dict[str, str] = {}
+        # Called with a step and its intent before the response, which is lost if it returns False.
+        self.after: Callable[[str, Json], bool] = lambda _step, _intent: True
 
     def __enter__(self) -> Self:
         threading.Thread(target=self.serve_forever, daemon=True).start()
@@ -138,6 +153,8 @@ class StripeMock(ThreadingHTTPServer):
         require(given.keys() >= {"mode", "success_url", "line_items"}, "missing parameter", "parameter_missing")
         is_managed = given.get("managed_payments", {}).get("enabled", self.has_managed_payments)
         require(not is_managed, "Managed Payments needs a product tax code.")
+        terms = given.get("custom_text", {}).get("submit", {}).get("message", "")
+        require(len(terms) <= 1200, "The custom text is too long.")
         (item,) = given["line_items"]
         currency, amount = item["price_data"]["currency"], item["price_data"]["unit_amount"] * item["quantity"]
         require(re.fullmatch("[a-z]{3}", currency), "invalid currency")
@@ -161,6 +178,40 @@ class StripeMock(ThreadingHTTPServer):
         self.sessions[url], self.parameters[url], self.idempotent[key] = session, given, url
         return session
 
+    def create_intent(self, form: str) -> Json:
+        given = typed(nested(form), INTENT_PARAMS.PaymentIntentCreateParams)
+        require(not given.keys() & {"confirm", "off_session"}, "this mock confirms only in a separate request")
+        require(given["amount"] >= MINIMUM.get(given["currency"], 1), "The amount is too small.", "amount_too_small")
+        require(self.cards.get(given["payment_method"]) == given["customer"], "not this customer's card")
+        members = {name: given[name] for name in ("amount", "currency", "customer", "payment_method", "metadata")}
+        intent = resource(LIBRARY.PaymentIntent, "pi", status="requires_confirmation", **members)
+        self.intents[intent["id"]] = intent
+        return intent
+
+    def change_intent(self, intent: Json, step: str, form: str) -> None:
+        given = typed(nested(form), getattr(INTENT_PARAMS, f"PaymentIntent{step.title()}Params"))
+        require(intent["status"] == "requires_confirmation", "unexpected status", "payment_intent_unexpected_state")
+        if step == "cancel":
+            intent["status"] = "canceled"
+            return
+        require(given.get("off_session") is True, "the customer is not present")
+        require(intent["payment_method"] in self.cards, "The payment method was detached.")
+        if code := self.declines.get(intent["payment_method"]):
+            assert repr(code) in repr(LIBRARY.PaymentIntent.LastPaymentError.__annotations__["code"])
+            error = {"type": "card_error", "code": code, "message": "Your card was declined."}
+            intent.update(status="requires_payment_method", payment_method=None, last_payment_error=error)
+            raise CardError(error)
+        intent["status"] = "succeeded"
+
+    def card(self, url: str) -> str:
+        """Returns the card that paid a checkout."""
+        return str(self.intents[self.sessions[url]["payment_intent"]]["payment_method"])
+
+    def charges(self, tenant: str, status: str = "succeeded") -> list[Json]:
+        """Returns a tenant's automatic top-ups that have this status."""
+        own = [one for one in list(self.intents.values()) if one["metadata"].get("holdfast_tenant") == tenant]
+        return [one for one in own if one["status"] == status]
+
     def event(self, kind: str, subject: Json, **changes: Any) -> Json:
         assert repr(kind) in repr(LIBRARY.Event.__annotations__["type"])
         data = {"object": subject | changes}
@@ -170,18 +221,35 @@ class StripeMock(ThreadingHTTPServer):
         """Returns the undelivered event of a checkout. After `paid=False`, a second call is the delayed payment."""
         session = self.sessions[url]
         step = "completed" if session["status"] == "open" else "async_payment_succeeded"
-        session["payment_intent"] = session["payment_intent"] or f"pi_{secrets.token_hex(12)}"
+        session["payment_intent"] = session["payment_intent"] or self.pay_by_card(self.parameters[url])
         session.update(status="complete", payment_status="paid" if paid else "unpaid")
         return self.event(f"checkout.session.{step}", session)
 
-    def refund(self, url: str, amount: int) -> Json:
-        """Returns a refund to pass to `event`."""
-        paid = {name: self.sessions[url][name] for name in ("currency", "payment_intent")}
-        return resource(LIBRARY.Refund, "re", amount=amount, status="succeeded", **paid)
+    def pay_by_card(self, given: Json) -> str:
+        """Returns the ID of a checkout's intent. Only a card that was saved for a customer can be charged again."""
+        card = f"pm_{secrets.token_hex(12)}"
+        customer = f"cus_{secrets.token_hex(7)}" if given.get("customer_creation") == "always" else None
+        if customer and given["payment_intent_data"].get("setup_future_usage") == "off_session":
+            self.cards[card] = customer
+        intent = resource(
+            LIBRARY.PaymentIntent, "pi", status="succeeded", customer=customer, payment_method=card, metadata={}
+        )
+        self.intents[intent["id"]] = intent
+        return str(intent["id"])
 
-    def dispute(self, url: str, amount: int) -> Json:
+    def paid(self, source: str) -> Json:
+        """Returns what a reversal says about its payment, which is a session's URL or an intent's ID."""
+        if session := self.sessions.get(source):
+            return {name: session[name] for name in ("currency", "payment_intent")}
+        return {"currency": self.intents[source]["currency"], "payment_intent": source}
+
+    def refund(self, source: str, amount: int) -> Json:
+        """Returns a refund to pass to `event`."""
+        return resource(LIBRARY.Refund, "re", amount=amount, status="succeeded", **self.paid(source))
+
+    def dispute(self, source: str, amount: int) -> Json:
         """Returns a dispute to pass to `event`."""
-        paid = {name: self.sessions[url][name] for name in ("currency", "payment_intent")}
+        paid = self.paid(source)
         return resource(LIBRARY.Dispute, "du", amount=amount, status="needs_response", balance_transactions=[], **paid)
 
     def sign(self, body: str, secret: str | None = None, at: int | None = None) -> str:
@@ -239,14 +307,32 @@ class Handler(BaseHTTPRequestHandler):
         if self.headers["authorization"] != f"Bearer {self.server.key}":
             return self.respond(401, {"error": {"type": "invalid_request_error", "message": "Invalid API key"}})
         try:
-            require(urlsplit(self.path).path == "/v1/checkout/sessions", "unknown path")
             require(self.headers["stripe-version"] == LIBRARY.api_version, "not the version of these types")
             if self.command == "POST":
                 require(self.headers["content-type"] == "application/x-www-form-urlencoded", "not a form")
+            if match := re.fullmatch(r"/v1/payment_intents(?:/(\w+)(?:/(confirm|cancel))?)?", urlsplit(self.path).path):
+                return self.intent(match[1], match[2], form)
+            require(urlsplit(self.path).path == "/v1/checkout/sessions", "unknown path")
+            if self.command == "POST":
                 return self.respond(200, self.server.create(form, self.headers.get("idempotency-key", "")))
             intent = typed(nested(form), PARAMS.SessionListParams)["payment_intent"]
             found = [session for session in self.server.sessions.values() if session["payment_intent"] == intent]
             return self.respond(200, {"object": "list", "data": found, "has_more": False})
+        except CardError as error:
+            return self.respond(402, {"error": error.args[0]})
         except InvalidRequestError as error:
             code, message = error.args
             return self.respond(400, {"error": {"type": "invalid_request_error", "code": code, "message": message}})
+
+    def intent(self, name: str | None, step: str | None, form: str) -> None:
+        require((self.command == "GET") == bool(name and not step), "unknown method")
+        if name and name not in self.server.intents:
+            return self.respond(404, {"error": {"type": "invalid_request_error", "code": "resource_missing"}})
+        with self.server.lock:
+            intent = self.server.intents[name] if name else self.server.create_intent(form)
+            if step:
+                self.server.change_intent(intent, step, form)
+            seen = dict(intent)
+        if self.server.after(step or ("retrieve" if name else "create"), seen):
+            self.respond(200, seen)
+        return None

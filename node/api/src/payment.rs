@@ -2,6 +2,7 @@
 //!
 //! Only voters hold the secrets and may record a payment. Other nodes pass the unchanged request to the leader, which verifies it.
 
+pub(crate) mod auto_top_up;
 pub(crate) mod callback;
 mod config;
 mod ledger;
@@ -16,6 +17,7 @@ use axum::http::StatusCode;
 pub use holdfast_client::wire::payment as wire;
 
 pub use self::config::Config;
+use crate::Api;
 use crate::problem::Failure;
 
 /// A node's payment settings and caches.
@@ -33,6 +35,13 @@ impl Payments {
             config: config.clone(),
             ..Self::default()
         }
+    }
+}
+
+/// Makes the charges of automatic top-up whenever this node is the leader.
+pub fn start(api: &Api) {
+    if let Some(account) = &api.payments.config.0.stripe {
+        tokio::spawn(stripe::charger::run(api.clone(), account.clone()));
     }
 }
 

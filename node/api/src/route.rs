@@ -27,7 +27,7 @@ use crate::array::{rerun, task};
 use crate::auth::{AuthPolicy, require};
 use crate::list::table::List;
 use crate::member;
-use crate::payment::{self, stripe, top_up};
+use crate::payment::{self, auto_top_up, stripe, top_up};
 use crate::problem::{self, Failure};
 use crate::report::endpoint as report;
 use crate::ssh;
@@ -243,6 +243,8 @@ fn payment_routes() -> Vec<Route> {
     vec![
         route::<top_up::__path_methods, _, _>(AuthPolicy::Reads, top_up::methods),
         route::<top_up::__path_create, _, _>(AuthPolicy::Leases, top_up::create),
+        route::<auto_top_up::__path_show, _, _>(AuthPolicy::Reads, auto_top_up::show),
+        route::<auto_top_up::__path_turn_off, _, _>(AuthPolicy::Leases, auto_top_up::turn_off),
         route::<payment::list::__path_list, _, _>(AuthPolicy::Reads, payment::list::list),
         route::<stripe::webhook::__path_receive, _, _>(AuthPolicy::Nothing, stripe::webhook::receive),
         route::<payment::callback::__path_receive, _, _>(AuthPolicy::Nothing, payment::callback::receive),

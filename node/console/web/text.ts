@@ -1,6 +1,7 @@
 // Translations. The English text is the key, so the type checker rejects one that has no Chinese form.
 import { language } from "./preferences";
 import { arrays } from "./zh/arrays";
+import { autoTopUp } from "./zh/auto-top-up";
 import { billing } from "./zh/billing";
 import { errors } from "./zh/errors";
 import { events } from "./zh/events";
@@ -16,6 +17,7 @@ import { workspaces } from "./zh/workspaces";
 
 const chinese = {
   ...arrays,
+  ...autoTopUp,
   ...billing,
   ...errors,
   ...events,

@@ -89,6 +89,7 @@ pub(super) fn start(
     super::ssh::start(setup, shared, network, &api);
     dispatcher::start(&api);
     holdfast_api::mail::start(&api, config.email.as_ref());
+    holdfast_api::payment::start(&api);
     holdfast_api::metrics::start(&api);
     let listener = setup.sockets.https.try_clone().map_err(|error| failed(&error))?;
     let pages = holdfast_console::pages::router();

@@ -54,6 +54,9 @@ pub(super) struct Stripe {
     /// Restricts the payment methods that the account offers.
     #[serde(default)]
     pub methods: Vec<String>,
+    /// Offers automatic top-up, for which the key needs another permission.
+    #[serde(default)]
+    pub auto_top_up: bool,
     pub api_base: Option<String>,
 }
 
@@ -107,6 +110,11 @@ impl TryFrom<Settings> for Config {
             .all(|url| is_secure(url))
         {
             return Err("`api_base` must be an https:// URL (or http:// on loopback)".to_owned());
+        }
+        if let Some(account) = settings.stripe.as_ref().filter(|account| account.auto_top_up)
+            && !(account.methods.is_empty() || account.methods.iter().any(|method| method == stripe::CARD))
+        {
+            return Err("`auto_top_up` needs \"card\" in `methods`".to_owned());
         }
         for (index, Provider { id, url, .. }) in settings.providers.iter().enumerate() {
             let is_id = (1..=ID_BYTES_MAX).contains(&id.len())

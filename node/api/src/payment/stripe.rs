@@ -1,10 +1,12 @@
 //! Stripe Checkout: creates sessions, and recognizes which of the Stripe account's sessions belong to this cluster.
 
+pub(super) mod charger;
 mod client;
+mod consent;
 pub(crate) mod webhook;
 
 use holdfast_proto::billing::policy::Language;
-use holdfast_proto::id::TokenId;
+use holdfast_proto::id::{TenantId, TokenId};
 use holdfast_storage::machine::state::State;
 use serde_json::Value;
 
@@ -16,6 +18,8 @@ use crate::Api;
 use crate::problem::Failure;
 
 pub(super) const ID: &str = "stripe";
+/// The only method that automatic top-up saves: others take days to fail, or cannot be charged without their payer.
+pub(super) const CARD: &str = "card";
 
 /// Returns the micro-units in one unit of Stripe's amounts. Unlike ISO 4217, it gives ISK and UGX two decimals and MGA none.
 fn unit(currency: &str) -> u64 {
@@ -38,7 +42,16 @@ fn cluster_tag(state: &State) -> String {
         .unwrap_or_default()
 }
 
-/// Only a holder of the account's API key can set a session's metadata.
+/// Returns the parameters by which a session or an intent is recognized and credited.
+fn metadata(state: &State, tenant: &TenantId, micros: u64, currency: &str) -> [(&'static str, String); 3] {
+    [
+        ("metadata[holdfast_cluster]", cluster_tag(state)),
+        ("metadata[holdfast_tenant]", tenant.to_string()),
+        ("metadata[holdfast_micros]", format!("{micros} {currency}")),
+    ]
+}
+
+/// Only a holder of the account's API key can set the metadata of a session or an intent.
 fn is_ours(state: &State, session: &Value) -> bool {
     let tag = session["metadata"]["holdfast_cluster"].as_str().unwrap_or_default();
     tag.parse::<TokenId>()
@@ -87,17 +100,20 @@ pub(super) async fn checkout(
         ),
         ("line_items[0][price_data][product_data][name]", product.clone()),
         ("payment_intent_data[description]", product),
-        ("metadata[holdfast_cluster]", cluster_tag(state)),
-        ("metadata[holdfast_tenant]", tenant.to_string()),
-        ("metadata[holdfast_micros]", format!("{micros} {currency}")),
     ];
+    form.extend(metadata(state, tenant, *micros, currency));
+    let mut methods = account.methods.clone();
+    if let Some(below_micros) = top_up.auto_below_micros {
+        form.extend(consent::form(state, top_up, below_micros));
+        methods = vec![CARD.to_owned()];
+    }
     form.extend(top_up.email.map(|email| ("customer_email", email.to_owned())));
-    if account.methods.is_empty() || account.methods.iter().any(|method| method == "wechat_pay") {
+    if methods.is_empty() || methods.iter().any(|method| method == "wechat_pay") {
         form.push(("payment_method_options[wechat_pay][client]", "web".to_owned()));
     }
-    let keys: Vec<_> = (0..account.methods.len())
+    let keys: Vec<_> = (0..methods.len())
         .map(|index| format!("allowed_payment_method_types[{index}]"))
         .collect();
-    form.extend(keys.iter().map(String::as_str).zip(account.methods.iter().cloned()));
+    form.extend(keys.iter().map(String::as_str).zip(methods));
     Client::new(api, account)?.create_session(&form, &top_up.id).await
 }

@@ -9,6 +9,7 @@ use axum::extract::{Query, Request, State};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use holdfast_client::segment;
+use holdfast_client::wire::options::{TopUpOptions, WithOptions};
 use holdfast_proto::billing::account::{Cause, Status};
 use holdfast_proto::billing::display;
 use holdfast_proto::billing::money::minor_unit;
@@ -19,7 +20,7 @@ use holdfast_storage::machine::state::State as Machine;
 
 use super::config::{PLACEHOLDERS, Provider, Settings};
 use super::wire::{TopUpMethod, TopUpMethods, TopUpOrder, TopUpPage};
-use super::{invalid_amount, ledger, off, stripe};
+use super::{auto_top_up, invalid_amount, ledger, off, stripe};
 use crate::auth::{Caller, OfTenant, tenant_of};
 use crate::body::IdempotencyKey;
 use crate::problem::Failure;
@@ -54,6 +55,8 @@ impl SessionLimit {
 pub(super) struct TopUp<'a> {
     pub tenant: TenantId,
     pub micros: u64,
+    /// The threshold, if the payment also turns automatic top-up on.
+    pub auto_below_micros: Option<u64>,
     pub currency: &'a str,
     pub language: Option<Language>,
     pub email: Option<&'a str>,
@@ -171,7 +174,8 @@ pub(crate) async fn create(
     if !is_voter(&api) {
         return relay(&api, request).await;
     }
-    let order: TopUpOrder = body::parse(&body::read(&api, request).await?)?;
+    let asked: WithOptions<TopUpOrder, TopUpOptions> = body::parse(&body::read(&api, request).await?)?;
+    let (order, auto_below_micros) = (&asked.order, asked.options.auto_below_micros);
     let (tenant, state) = (tenant_of(&caller, of.tenant)?, read::fresh(&api).await?.state);
     let (settings, currency) = (&api.payments.config.0, state.currency(state.cluster.tariff));
     let (origin, methods) = offered(settings, &state)?;
@@ -185,10 +189,11 @@ pub(crate) async fn create(
     check_amount(order.amount_micros, currency, &settings.limits(currency)?)?;
     let person = state.person_of(caller.token).filter(|_| !caller.sees_all());
     // Clients choose request IDs, so hash the token too. Otherwise one client could obtain another's session.
-    let identity = serde_json::json!([caller.token, id.to_string(), tenant, order]);
+    let identity = serde_json::json!([caller.token, id.to_string(), tenant, asked]);
     let top_up = TopUp {
         tenant,
         micros: order.amount_micros,
+        auto_below_micros,
         currency,
         language: order.language,
         email: person.and_then(|person| state.contact_of(person)?.email.as_deref()),
@@ -196,6 +201,9 @@ pub(crate) async fn create(
         origin,
     };
     let method = order.method.as_deref().unwrap_or(&methods[0].id);
+    if let Some(below_micros) = auto_below_micros {
+        auto_top_up::check(settings, &state, method, order.amount_micros, below_micros)?;
+    }
     let url = match (settings.provider(method), &settings.stripe) {
         (Some(provider), _) => top_up.link(provider),
         (None, Some(account)) if method.eq_ignore_ascii_case(stripe::ID) => {

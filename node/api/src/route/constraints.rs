@@ -2,7 +2,7 @@
 
 use holdfast_client::wire::account::NoticeView;
 use holdfast_client::wire::options::{
-    ComparisonOptions, LeaseOptions, ServiceRequestOptions, TenantOptions, TransactionOptions,
+    ComparisonOptions, LeaseOptions, ServiceRequestOptions, TenantOptions, TopUpOptions, TransactionOptions,
 };
 use holdfast_client::wire::pricing::{CHECKPOINT_BYTES_MAX, CHECKPOINTS_MAX};
 use holdfast_proto::billing::account::REFERENCE_BYTES_MAX;
@@ -394,6 +394,7 @@ fn add_options<O: ToSchema>(schemas: &mut Value, order: &str) -> Vec<String> {
 }
 
 fn add_all_options(schemas: &mut Value) {
+    add_options::<TopUpOptions>(schemas, "TopUpOrder");
     add_options::<TransactionOptions>(schemas, "TransactionOrder");
     add_options::<TenantOptions>(schemas, "TenantOrder");
     add_options::<ComparisonOptions>(schemas, "ComparisonOrder");

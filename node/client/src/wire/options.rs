@@ -133,6 +133,15 @@ options! {
 }
 
 options! {
+    /// The options of a top-up that [`super::payment::TopUpOrder`] lacks.
+    pub struct TopUpOptions {
+        /// Saves the card, and charges the same amount again whenever the available funds fall below this, which is at
+        /// most the amount. The payment page states these terms, and paying accepts them.
+        auto_below_micros: u64;
+    }
+}
+
+options! {
     /// The options of a service that its create and update requests lack. What is left out stays as it is.
     pub struct ServiceRequestOptions {
         /// The origins whose pages may call it, such as `https://app.example.com`. By default `*`, which stands for any.

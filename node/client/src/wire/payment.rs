@@ -1,6 +1,7 @@
 //! Requests and responses of top-ups and online payments.
 
 use holdfast_proto::billing::policy::Language;
+use holdfast_proto::customer::auto_top_up::Stop;
 use holdfast_proto::id::Name;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
@@ -44,6 +45,26 @@ pub struct TopUpOrder {
 pub struct TopUpPage {
     /// Its address. It returns to `/#/top-up?result=paid` or `cancelled`.
     pub url: String,
+}
+
+/// A tenant's automatic top-up.
+#[derive(Debug, Clone, Default, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct AutoTopUpView {
+    /// Whether a checkout can turn it on.
+    pub offered: bool,
+    /// Whether the saved card is charged when funds are low.
+    pub enabled: bool,
+    /// Why it is not, unless it was never on or an administrator turned it off.
+    pub stopped: Option<Stop>,
+    /// The amount of each charge; unset once the consent has ended.
+    pub amount_micros: Option<u64>,
+    /// A charge is due while the available funds are below this.
+    pub below_micros: Option<u64>,
+    /// The currency of both.
+    pub currency: String,
+    /// Most charges in any 24 hours.
+    pub charges_per_day_max: u32,
 }
 
 /// Online payments.

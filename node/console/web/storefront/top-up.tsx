@@ -1,7 +1,7 @@
 // Adding money to the balance, and the address on the tenant's invoices.
 import type { JSX } from "preact";
 import { useState } from "preact/hooks";
-import { amountText, parseAmount } from "../amount";
+import { amountText } from "../amount";
 import { api, body, type Schemas } from "../api/client";
 import { reloadAll } from "../api/live";
 import { useAction, useQuery } from "../api/query";
@@ -14,17 +14,21 @@ import { t } from "../text";
 import { DialogButton, Field } from "../ui/form";
 import { Card, Page } from "../ui/layout";
 import { Failure, Loaded } from "../ui/states";
+import { AutoTopUp, Consent, parseTyped, type Setting, useAutoTopUp } from "./auto-top-up";
 import { Support } from "./landing";
 import { History, usePayments } from "./payments";
 
 const PRESETS = [10, 50, 100, 500, 1_000, 5_000, 10_000, 50_000].map((units) => units * 1e6);
 const PRESETS_SHOWN = 4;
 
-function Checkout({ currency, min_micros, max_micros, methods }: Schemas["TopUpMethods"]): JSX.Element {
+function Checkout({ offer, automatic }: { offer: Schemas["TopUpMethods"]; automatic?: Setting }): JSX.Element {
+  const { currency, min_micros, max_micros, methods } = offer;
   const isAllowed = (micros: number): boolean => micros >= min_micros && micros <= max_micros;
   const presets = PRESETS.filter(isAllowed).slice(0, PRESETS_SHOWN);
   const [amount, setAmount] = useState(amountText(presets[1] ?? min_micros));
   const [[method, setMethod], action] = [useState(methods[0]?.id), useAction()];
+  const [below, setBelow] = useState<string>();
+  const repeats = method === "stripe" && automatic?.offered ? automatic.charges_per_day_max : 0;
   const range = t("Enter between {least} and {most}.", {
     least: money(min_micros, currency),
     most: money(max_micros, currency),
@@ -32,11 +36,14 @@ function Checkout({ currency, min_micros, max_micros, methods }: Schemas["TopUpM
   const submit = (event: Event): void => {
     event.preventDefault();
     action.run(async () => {
-      // Chinese input methods type full-width digits.
-      const amount_micros = parseAmount(amount.normalize("NFKC").trim(), currency);
+      const amount_micros = parseTyped(amount, currency);
+      const auto_below_micros = repeats && below !== undefined ? parseTyped(below, currency) : undefined;
       if (!isAllowed(amount_micros)) throw new Error(range);
-      if (round(amount_micros, currency) !== amount_micros) throw new Error(t("The amount has too many decimals."));
-      const request = { amount_micros, method, language: languageCode() };
+      if ([amount_micros, auto_below_micros ?? 0].some((micros) => round(micros, currency) !== micros))
+        throw new Error(t("The amount has too many decimals."));
+      if (auto_below_micros === 0 || (auto_below_micros ?? 0) > amount_micros)
+        throw new Error(t("The threshold must be above zero, and at most the amount."));
+      const request = { amount_micros, auto_below_micros, method, language: languageCode() };
       location.assign((await body(api.POST("/v1/top-ups", { body: request }))).url);
     });
   };
@@ -67,6 +74,13 @@ function Checkout({ currency, min_micros, max_micros, methods }: Schemas["TopUpM
             ))}
           </select>
         </Field>
+      )}
+      {repeats > 0 && (
+        <Consent
+          {...{ amount, currency, below, setBelow }}
+          suggested={amountText(presets[0] ?? min_micros)}
+          count={repeats}
+        />
       )}
       {action.error && <Failure error={action.error} />}
       <button type="submit" class="primary" disabled={action.busy}>
@@ -99,6 +113,7 @@ function InvoiceAddress({ tenant, address }: Schemas["AccountView"]): JSX.Elemen
 
 export function TopUp(): JSX.Element {
   const [offer, result] = [useQuery(null, () => body(api.GET("/v1/top-ups/methods"))), parameter("result")];
+  const automatic = useAutoTopUp();
   return (
     <Page title={t("Top up")}>
       {result === "paid" && (
@@ -115,12 +130,13 @@ export function TopUp(): JSX.Element {
         </p>
       )}
       <OwnFigures />
+      <AutoTopUp query={automatic} />
       <div class="columns level">
         <Card title={t("Add funds")}>
           <Loaded query={offer}>
             {(offer) =>
               offer.methods.length ? (
-                <Checkout {...offer} />
+                <Checkout offer={offer} automatic={automatic.data} />
               ) : (
                 <p>
                   {t("Online payment is not available. Contact the operator to pay.")} <Support />

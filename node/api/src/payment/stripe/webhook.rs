@@ -10,7 +10,7 @@ use serde::Deserialize;
 use serde_json::Value;
 
 use super::client::Client;
-use super::{ID, is_ours, unit};
+use super::{ID, consent, is_ours, unit};
 use crate::payment::config::read_secrets;
 use crate::payment::ledger::{self, ReportedPayment};
 use crate::payment::signature::{self, SECRET_PREFIX};
@@ -60,6 +60,7 @@ pub(crate) async fn receive(State(api): State<Api>, request: Request) -> Result<
         ("checkout.session", "completed" | "async_payment_succeeded") => {
             is_ours(&state, object) && pay(&api, object).await?
         }
+        ("payment_intent", "succeeded") => is_ours(&state, object) && pay_intent(&api, object).await?,
         ("refund" | "charge.refund", _) => reverse(&api, &client, object, false).await?,
         ("charge.dispute", _) => has_withdrawn(object) && reverse(&api, &client, object, true).await?,
         _ => false,
@@ -72,20 +73,34 @@ async fn pay(api: &Api, session: &Value) -> Result<bool, Failure> {
     if session["payment_status"] != "paid" {
         return Ok(false);
     }
-    let (micros, currency) = money(session, "amount_total")?;
-    let checked = match session["metadata"]["holdfast_micros"] == format!("{micros} {currency}") {
+    let paid = credit(api, session, "payment_intent", "amount_total").await?;
+    consent::record(api, session, &paid).await.map(|()| true)
+}
+
+/// Credits an automatic top-up. Checkout's intents have no metadata, and are credited through their sessions.
+pub(super) async fn pay_intent(api: &Api, intent: &Value) -> Result<bool, Failure> {
+    if intent["status"] != "succeeded" {
+        return Ok(false);
+    }
+    credit(api, intent, "id", "amount").await.map(|_| true)
+}
+
+/// Credits a session or an intent. `intent` and `amount` name the members that hold these.
+async fn credit(api: &Api, object: &Value, intent: &str, amount: &str) -> Result<ReportedPayment, Failure> {
+    let (micros, currency) = money(object, amount)?;
+    let checked = match object["metadata"]["holdfast_micros"] == format!("{micros} {currency}") {
         true => Ok(()),
         false => Err(invalid_amount(
             "the amount or currency differs from the top-up's".to_owned(),
         )),
     };
     let received = ReportedPayment {
-        reference: format!("{ID}:{}", text(session, "payment_intent")?),
-        tenant: text(&session["metadata"], "holdfast_tenant")?.to_owned(),
+        reference: format!("{ID}:{}", text(object, intent)?),
+        tenant: text(&object["metadata"], "holdfast_tenant")?.to_owned(),
         micros,
         currency,
     };
-    ledger::credit(api, &received, checked).await.map(|()| true)
+    ledger::credit(api, &received, checked).await.map(|()| received)
 }
 
 /// An inquiry takes no money until it becomes a chargeback, and a prevented dispute may have taken none.
@@ -101,14 +116,30 @@ async fn reverse(api: &Api, client: &Client<'_>, object: &Value, is_dispute: boo
         return Ok(false);
     };
     let (reference, state) = (format!("{ID}:{intent}"), api.parts().committed.state());
-    // A reversal lacks the session's metadata, so fetch the session. The payment either belongs to another shop on the
+    // A reversal lacks the payment's metadata, so fetch that. The payment either belongs to another shop on the
     // same Stripe account, or must be recorded first to identify the tenant.
     let known = ledger::find(&state, &reference);
     if known.is_none_or(|known| known.is_manual) {
-        let session = client.session_of(intent).await?;
-        if is_ours(&state, &session) {
+        let mut source = client.session_of(intent).await?;
+        let has_session = !source.is_null();
+        if !has_session
+            && api
+                .payments
+                .config
+                .0
+                .stripe
+                .as_ref()
+                .is_some_and(|account| account.auto_top_up)
+        {
+            source = client.intent(intent).await?.unwrap_or_default();
+        }
+        if is_ours(&state, &source) {
+            let paid = match has_session {
+                true => pay(api, &source).await,
+                false => pay_intent(api, &source).await,
+            };
             // A rejected payment is kept, and can be reversed too.
-            if let Err(failure) = pay(api, &session).await
+            if let Err(failure) = paid
                 && failure.problem().status >= 500
             {
                 return Err(failure);

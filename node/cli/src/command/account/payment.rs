@@ -2,8 +2,11 @@
 
 use clap::{Args, Subcommand};
 use holdfast_client::Client;
-use holdfast_client::wire::payment::{PaymentList, TopUpMethods, TopUpOrder, TopUpPage};
+use holdfast_client::wire::cluster::Applied;
+use holdfast_client::wire::options::{TopUpOptions, WithOptions};
+use holdfast_client::wire::payment::{AutoTopUpView, PaymentList, TopUpMethods, TopUpOrder, TopUpPage};
 use holdfast_proto::billing::display;
+use holdfast_proto::customer::auto_top_up::Stop;
 use holdfast_proto::id::Name;
 use reqwest::Method;
 
@@ -21,6 +24,9 @@ pub struct TopUpArgs {
     /// Payment method [default: the first].
     #[arg(long, requires = "amount")]
     method: Option<String>,
+    /// Save the card, and charge it the same amount whenever the available funds fall below this.
+    #[arg(long, requires = "amount", value_name = "AMOUNT")]
+    auto_below: Option<String>,
     /// Tenant whose balance gets the funds, when an operator runs the command.
     #[arg(long)]
     tenant: Option<Name>,
@@ -42,6 +48,15 @@ pub enum PaymentCommand {
         #[arg(long, default_value = "100", value_parser = page::limit)]
         limit: u32,
     },
+    /// Show automatic top-up, or turn it off; `top-up --auto-below` turns it on.
+    Auto {
+        /// Turn it off.
+        #[arg(long)]
+        off: bool,
+        /// Tenant, when an operator runs the command.
+        #[arg(long)]
+        tenant: Option<Name>,
+    },
 }
 
 pub(super) async fn methods(client: &Client) -> Result<TopUpMethods, CliError> {
@@ -56,16 +71,27 @@ pub(in crate::command) async fn top_up(
     let Some(amount) = args.amount else {
         return console.show(&methods(client).await?, method_table);
     };
-    let request = TopUpOrder {
+    let order = TopUpOrder {
         amount_micros: parse_amount(&amount, None, client).await?,
         method: args.method,
         language: None,
     };
+    let mut options = TopUpOptions::default();
+    if let Some(below) = &args.auto_below {
+        options.auto_below_micros = Some(parse_amount(below, None, client).await?);
+    }
+    let request = WithOptions::new(order, options);
     let path = format!("/v1/top-ups?{}", page::parameter("tenant", args.tenant));
     let checkout: TopUpPage = client.command(Method::POST, &path, &request).await?.body;
     console.show(&checkout, |_, checkout| checkout.url.clone())?;
     if !console.json {
         console.note("Pay at this link. `holdfast balance` shows the money once the provider confirms it.");
+        if args.auto_below.is_some() {
+            console.note(
+                "Paying also turns on automatic top-up, on the terms that the page shows. \
+                 `holdfast payment auto --off` turns it off.",
+            );
+        }
         if !args.no_open {
             web_console::open_browser(&checkout.url, console);
         }
@@ -89,7 +115,54 @@ pub(in crate::command) async fn payment(
     client: &Client,
     console: &mut Console<'_>,
 ) -> Result<(), CliError> {
-    let PaymentCommand::List { tenant, limit } = command;
+    match command {
+        PaymentCommand::List { tenant, limit } => list(tenant, limit, client, console).await,
+        PaymentCommand::Auto { off, tenant } => {
+            let path = format!("/v1/top-ups/automatic?{}", page::parameter("tenant", tenant));
+            if off {
+                client
+                    .command::<Applied>(Method::DELETE, &path, &serde_json::json!({}))
+                    .await?;
+            }
+            let view: AutoTopUpView = client.get(&path).await?.body;
+            console.show(&view, |_, view| auto_top_up_status(view))
+        }
+    }
+}
+
+fn auto_top_up_status(view: &AutoTopUpView) -> String {
+    if let Some((micros, below)) = view.amount_micros.zip(view.below_micros).filter(|_| view.enabled) {
+        let [amount, below] = [micros, below].map(|micros| display::amount(micros, &view.currency));
+        return format!(
+            "Automatic top-up is on: {amount} whenever the available funds fall below {below}, at most {} times in 24 hours.",
+            view.charges_per_day_max
+        );
+    }
+    let status = match view.stopped {
+        Some(stop) => format!("Automatic top-up has stopped: {}.", stop_reason(stop)),
+        None => "Automatic top-up is off.".to_owned(),
+    };
+    match view.offered && view.stopped != Some(Stop::AccountInactive) {
+        true => format!("{status}\nTurn it on with `holdfast top-up AMOUNT --auto-below AMOUNT`."),
+        false => status,
+    }
+}
+
+fn stop_reason(stop: Stop) -> &'static str {
+    match stop {
+        Stop::Declined => "the card was declined",
+        Stop::AuthenticationRequired => "the bank requires the cardholder to authenticate",
+        Stop::Disputed => "a payment was disputed",
+        Stop::Refunded => "a payment was refunded",
+        Stop::AccountInactive => "the account is suspended or closed",
+        Stop::CurrencyChanged => "the currency has changed",
+        Stop::Restored => "the cluster was restored",
+        Stop::Unavailable => "the operator no longer offers it",
+        _ => "the charge failed",
+    }
+}
+
+async fn list(tenant: Option<Name>, limit: u32, client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {
     let query = page::parameter("tenant", tenant);
     let found =
         page::fetch::<PaymentList, _>(client, ("/v1/payments", &query), limit, |list| &mut list.payments).await?;
