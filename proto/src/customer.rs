@@ -11,6 +11,7 @@ macro_rules! named {
     )*};
 }
 
+pub mod auto_top_up;
 pub mod branding;
 pub mod mail;
 pub mod member;
@@ -88,4 +89,6 @@ pub enum CustomerAction {
     SetBranding(BrandingChange),
     /// An administrator sets or removes the tenant's own budget.
     SetBudget(TenantId, Option<Budget>),
+    /// An administrator or a voter changes a tenant's automatic top-up.
+    AutoTopUp(TenantId, auto_top_up::AutoTopUpAction),
 }

@@ -16,6 +16,7 @@ use crate::billing::runtime::{RankReport, RunTime};
 use crate::billing::terms::Repricing;
 use crate::check::CheckResult;
 use crate::checkpoint::{CheckpointSet, OutputHistory};
+use crate::customer::auto_top_up::AutoTopUp;
 use crate::customer::branding::Branding;
 use crate::customer::mail::{Contact, Mail, MailId};
 use crate::customer::member::Membership;
@@ -309,6 +310,8 @@ fields! {
     tariff: u32 = version::RELEASE_0_4;
     /// Cluster: the storefront's logo, headline and help link.
     branding: Box<Branding> = version::RELEASE_0_4;
+    /// Tenant: its automatic top-up.
+    auto_top_up: Box<AutoTopUp> = version::RELEASE_0_4;
 }
 
 impl Fields {

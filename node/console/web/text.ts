@@ -3,6 +3,7 @@ import { forCustomers } from "./glossary";
 import { language } from "./preferences";
 import { seesAllTenants, session } from "./session";
 import { arrays } from "./zh/arrays";
+import { autoTopUp } from "./zh/auto-top-up";
 import { billing } from "./zh/billing";
 import { errors } from "./zh/errors";
 import { events } from "./zh/events";
@@ -19,6 +20,7 @@ import { workspaces } from "./zh/workspaces";
 
 const chinese = {
   ...arrays,
+  ...autoTopUp,
   ...billing,
   ...errors,
   ...events,

@@ -241,7 +241,10 @@ fn setting_version(setting: &Setting) -> Option<u32> {
         Setting::Customer(action)
             if matches!(
                 **action,
-                CustomerAction::Transfer(..) | CustomerAction::SetBranding(_) | CustomerAction::SetBudget(..)
+                CustomerAction::Transfer(..)
+                    | CustomerAction::SetBranding(_)
+                    | CustomerAction::SetBudget(..)
+                    | CustomerAction::AutoTopUp(..)
             ) =>
         {
             Some(crate::version::RELEASE_0_4)
