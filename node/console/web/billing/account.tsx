@@ -3,7 +3,7 @@ import type { ComponentChildren, JSX } from "preact";
 import { api, body, type Schemas } from "../api/client";
 import type { LiveEvent } from "../api/live";
 import { type Query, useQuery } from "../api/query";
-import { duration, gpuName, money, number, rate, round } from "../format";
+import { duration, gpuName, money, number, price, rate, round } from "../format";
 import { seesAllTenants } from "../session";
 import { t, word } from "../text";
 import { Badge, Facts, type Tone } from "../ui/layout";
@@ -49,8 +49,16 @@ export function AccountStatus({ status }: { status: Account["status"] }): JSX.El
   return <Badge tone={status === "suspended" ? "warn" : "plain"}>{status}</Badge>;
 }
 
+const YEAR_MS = 365 * 86_400_000;
+
+/** A little storage costs a tiny fraction of a cent an hour. */
+function hourly(microsPerHour: number, currency: string): string {
+  const least = 1_000;
+  return microsPerHour > 0 && microsPerHour < least ? `< ${rate(least, currency)}` : price(microsPerHour, currency);
+}
+
 function runway({ lasts_ms, limits, micros_per_hour }: Account): string {
-  if (typeof lasts_ms === "number") return duration(lasts_ms);
+  if (typeof lasts_ms === "number") return lasts_ms > YEAR_MS ? t("Over a year") : duration(lasts_ms);
   if (!limits.some((limit) => limit.stop && !limit.project && !limit.user)) return t("No limit");
   return t(micros_per_hour ? "Beyond this month" : "Not spending");
 }
@@ -81,7 +89,7 @@ export function AccountFigures({ account }: { account: Account }): JSX.Element {
             <Balance key={currency} micros={micros} currency={currency} />,
           ]),
           [t("Spent this month"), money(account.billed_micros ?? account.spent_micros, currency)],
-          [t("Hourly rate"), rate(account.micros_per_hour, currency)],
+          [t("Hourly rate"), hourly(account.micros_per_hour, currency)],
           [t("Time remaining"), blocked ? t("Nothing left") : runway(account)],
         ]}
       />

@@ -119,7 +119,7 @@ export function TopUp(): JSX.Element {
       {result === "paid" && (
         <div class="callout good row spread" role="status">
           {t("Thank you. The payment appears below as soon as the provider confirms it.")}
-          <a class="button small" href={link("/")}>
+          <a class="button small" href={link("/rent")}>
             {t("Start a workspace")}
           </a>
         </div>

@@ -112,7 +112,9 @@ export function Warnings({ of: { warnings, deleted_at_ms: at, lease } }: { of: V
       ? t("it will stop at {time}: {cause}", { time: time(notice.stop_ms), cause: stopCause(notice) })
       : reason;
   };
-  const reasons = warnings.map(translated);
+  // Every page has a banner for an idle commitment.
+  const idle = lease?.idle_reservation;
+  const reasons = warnings.map(translated).filter((reason) => !idle || !reason.includes(idle));
   return (
     <>
       {reasons.map((reason) => (

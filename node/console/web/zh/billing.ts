@@ -47,6 +47,7 @@ export const billing = {
   "Reserved GPU hours": "预留 GPU 小时",
   "Total before tax, rounded as on invoices": "税前合计（按账单方式舍入）",
   "Beyond this month": "本月内充足",
+  "Over a year": "一年以上",
   enabled: "正常",
   suspended: "已暂停",
   closed: "已关闭",
