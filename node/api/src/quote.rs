@@ -27,7 +27,7 @@ use holdfast_proto::lease::{Plan, ResourceRequest};
 use holdfast_proto::limits::{DEVICE_MILLI, LEASE_DEVICES_MAX, LEASE_DURATION_MS_MAX, LEASE_DURATION_MS_MIN};
 use holdfast_proto::rejection::Rejection;
 use holdfast_proto::tariff::{affordable, amount_micros};
-use holdfast_proto::time::Span;
+use holdfast_proto::time::{Span, Timestamp};
 use holdfast_proto::version::WORKSPACES;
 use holdfast_scheduler::power;
 use holdfast_scheduler::request::default_models;
@@ -87,12 +87,16 @@ pub(crate) async fn quote_with_options(
         .then(|| reading.state.idle_reservation(&tenant, &order.models, reading.now));
     order.tenant = Some(tenant);
     check_rack_power(&reading.state, &resources(order.clone()), &conditions(&order))?;
+    let reservation = order.reservation;
+    if is_guest {
+        price_beyond_commitment(&reading.state, &mut order, reading.now);
+    }
     let mut quote = price_tasks(
         &reading.state,
         order,
         option_fields.array.map_or(1, |spec| spec.count()),
     )?;
-    (quote.guest, quote.idle_reservation) = (is_guest, idle.flatten());
+    (quote.reservation, quote.guest, quote.idle_reservation) = (reservation, is_guest, idle.flatten());
     let mut response = (StatusCode::OK, axum::Json(&quote)).into_response();
     reading.add_headers(&mut response);
     Ok(response)
@@ -125,6 +129,18 @@ pub(crate) fn price_tasks(state: &Machine, order: LeaseOrder, tasks: u32) -> Res
     let tax_ppm = quote.fees.as_ref().map_or(0, |fees| fees.tax_ppm);
     quote.tax_micros = tax_on(quote.most_micros, tax_ppm, &quote.currency);
     Ok(quote)
+}
+
+/// Reduces the order of a guest that begins at `from` to the time after its commitment's end, if it has any.
+fn price_beyond_commitment(state: &Machine, order: &mut LeaseOrder, from: Timestamp) {
+    let reserved = order.reservation.and_then(|id| state.reservations.get(&id));
+    let end = from.plus(Span(order.duration_ms));
+    if let Some(until) = reserved
+        .map(|reserved| reserved.made.window.until)
+        .filter(|until| *until < end)
+    {
+        (order.reservation, order.duration_ms) = (None, end.since(until.max(from)).0);
+    }
 }
 
 /// Rejects a request for which there are enough GPUs but not enough rack power.

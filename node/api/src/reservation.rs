@@ -124,7 +124,7 @@ pub async fn quote(
         .reservation_rate(&tenant, &allocations, order.months)
         .map_err(rejected)?;
     state
-        .check_reservation_terms(&tenant, window, micros_per_hour, reading.now)
+        .check_reservation_terms(&tenant, window, reading.now)
         .map_err(rejected)?;
     let (currency, fees) = (
         state.currency(state.cluster.tariff),

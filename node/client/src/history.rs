@@ -78,6 +78,7 @@ fn lease_sentence(event: &Event, node_name: NodeName<'_>, currency: &str) -> Opt
                 plan_word(requested.terms.plan)
             )
         }
+        Event::LeaseConditioned { conditions, .. } if conditions.is_empty() => "may run on any GPUs".to_owned(),
         Event::LeaseConditioned { conditions, .. } => {
             conditions.iter().map(describe_condition).collect::<Vec<_>>().join("; ")
         }

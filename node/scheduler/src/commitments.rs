@@ -25,6 +25,7 @@ use crate::calendar::{book, restrict_to};
 use crate::cluster_view::ClusterView;
 use crate::limits::Limits;
 use crate::plan::find;
+use crate::reservations::unusable_reason;
 use crate::{explain, request};
 
 /// Leases of one kind that a check considers for one commitment.
@@ -52,6 +53,10 @@ pub(crate) fn step(state: &State, record: &ReservationRecord, now: Timestamp) ->
             None => victims.into_iter().map(|lease| assign(lease, None)).collect(),
         };
     }
+    let repairs = repair(state, record, placed, now);
+    if !repairs.is_empty() {
+        return repairs;
+    }
     let action = overflow(state, id, now).or_else(|| fill(state, record, now));
     action.into_iter().collect()
 }
@@ -66,7 +71,7 @@ fn assign(lease: LeaseId, reservation: Option<ReservationId>) -> Action {
 }
 
 /// Returns how many waiting leases that name a commitment could start if it had no guests, and which guests are in
-/// their way. The newest guests go first.
+/// their way. The newest guests go first, and workspaces last, because they do not resume by themselves.
 fn displaced(state: &State, id: ReservationId, now: Timestamp) -> (usize, Vec<LeaseId>) {
     let waiters = Vec::from_iter(state.named_waiters(id).take(TRIES_MAX));
     let Some(record) = state.reservations.get(&id).filter(|_| !waiters.is_empty()) else {
@@ -84,6 +89,7 @@ fn displaced(state: &State, id: ReservationId, now: Timestamp) -> (usize, Vec<Le
     }
     let running = state.guests(id).filter(|lease| lease.keeps_placement());
     let (mut guests, mut placed, mut victims) = (Vec::from_iter(running.map(|lease| lease.id())), 0, Vec::new());
+    guests.sort_by_key(|lease| state.workspace_of(*lease).is_none());
     for lease in waiters {
         let Ok(demand) = request::ready(state, &mut Limits::default(), lease, now) else {
             continue;
@@ -223,6 +229,27 @@ fn move_all(state: &State, record: &ReservationRecord, now: Timestamp) -> Option
     exchange(state, made, book(&without_it, request, window, now).ok()?)
 }
 
+/// Replaces a commitment's unusable GPUs while only guests run on it, which a relocation would wait for. `startable`
+/// counts the leases that name it and can start as it is.
+fn repair(state: &State, record: &ReservationRecord, startable: usize, now: Timestamp) -> Vec<Action> {
+    let (made, id) = (&record.made, record.made.reservation);
+    let running = Vec::from_iter(placed_on(state, id));
+    let has_only_guests = !running.is_empty() && running.iter().all(|lease| state.is_guest(lease.id()));
+    if !has_only_guests || unusable_reason(state, made, &[]).is_none() {
+        return Vec::new();
+    }
+    let is_accepted = |action: &Action| state.after(action, now).is_some();
+    if let Some(exchange) = around(state, made, &running, now).filter(is_accepted) {
+        return vec![exchange];
+    }
+    let is_wanted = state.named_waiters(id).count() > startable;
+    match is_wanted.then(|| move_all(state, record, now)).flatten() {
+        Some(exchange) if is_accepted(&exchange) => vec![exchange],
+        Some(_) => running.iter().map(|lease| assign(lease.id(), None)).collect(),
+        None => Vec::new(),
+    }
+}
+
 /// Whether a waiting lease could be placed now.
 fn can_start(state: &State, lease: LeaseId) -> bool {
     state
@@ -264,6 +291,19 @@ fn if_it_starts(state: &State, lease: LeaseId, host: Option<ReservationId>, now:
     can_start(&state.after(&action, now)?, lease).then_some(action)
 }
 
+/// Returns a lease, and those of the others on its nodes that fit beside it in `idle` GPUs. On a full node, only
+/// together can they fill a commitment.
+fn with_neighbours<'a>(lease: &'a Arc<Lease>, others: &[&'a Arc<Lease>], idle: u32) -> Vec<&'a Arc<Lease>> {
+    let (mut group, mut devices) = (vec![lease], lease.devices);
+    for other in others.iter().filter(|other| other.id() != lease.id()) {
+        if devices + other.devices <= idle && other.nodes().all(|node| lease.nodes().any(|own| own == node)) {
+            devices += other.devices;
+            group.push(other);
+        }
+    }
+    group
+}
+
 /// Gives a commitment's idle GPUs to a waiting lease, or else exchanges them for those of a lease that pays on demand.
 fn fill(state: &State, record: &ReservationRecord, now: Timestamp) -> Option<Action> {
     let (id, idle) = (record.made.reservation, state.unclaimed_of(record));
@@ -277,7 +317,7 @@ fn fill(state: &State, record: &ReservationRecord, now: Timestamp) -> Option<Act
     let own = state
         .live_leases()
         .filter(|lease| lease.devices <= idle && state.may_join(lease, record, now));
-    let (running, waiting): (Vec<_>, Vec<_>) = own
+    let (mut running, waiting): (Vec<_>, Vec<_>) = own
         .filter(|lease| state.gate(lease).is_none())
         .take(TRIES_MAX)
         .partition(|lease| lease.keeps_placement());
@@ -289,11 +329,12 @@ fn fill(state: &State, record: &ReservationRecord, now: Timestamp) -> Option<Act
         .find_map(|lease| if_it_starts(state, lease.id(), Some(id), now))
         .or_else(|| {
             // An elastic lease could no longer grow.
-            let fixed = running
-                .into_iter()
-                .filter(|lease| lease.devices == lease.requested.request.devices_max);
-            let exchanges = fixed.filter_map(|lease| {
-                let kept = Vec::from_iter(placed_on(state, id).chain([lease]));
+            running.retain(|lease| lease.devices == lease.requested.request.devices_max);
+            let groups = running
+                .iter()
+                .flat_map(|lease| [with_neighbours(lease, &running, idle), vec![*lease]]);
+            let exchanges = groups.filter_map(|group| {
+                let kept = Vec::from_iter(placed_on(state, id).chain(group));
                 around(state, &record.made, &kept, now)
             });
             exchanges

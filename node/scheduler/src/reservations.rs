@@ -104,14 +104,16 @@ fn relocation(state: &State, record: &ReservationRecord, now: Timestamp) -> Opti
     let reservation = &record.made;
     let unable = state.unable_to_start(reservation.reservation);
     let failing_nodes: Vec<_> = unable.into_iter().map(|(node, _)| node).collect();
-    let reason = match state.is_suspended(reservation.reservation) {
-        true => state
-            .may_hold_gpus(reservation, now)
-            .then(|| "its tenant's funds cover it again".to_owned())?,
-        false => unusable_reason(state, reservation, &failing_nodes)?,
-    };
+    let reason = unusable_reason(state, reservation, &failing_nodes)?;
+    if state.is_suspended(reservation.reservation) {
+        return None;
+    }
     let mut claimants = state.claimants(reservation.reservation);
-    if claimants.any(|lease| lease.keeps_placement() || state.failover_wait(lease, now).is_some()) {
+    // A guest's wait for its lost node must not delay a lease that names the reservation.
+    let is_wanted = state.named_waiters(reservation.reservation).next().is_some();
+    let may_wait = |lease: &Lease| !(is_wanted && state.is_guest(lease.id()));
+    if claimants.any(|lease| lease.keeps_placement() || (state.failover_wait(lease, now).is_some() && may_wait(lease)))
+    {
         return None;
     }
     let mut without_it = state.clone();
@@ -142,7 +144,7 @@ fn relocation(state: &State, record: &ReservationRecord, now: Timestamp) -> Opti
 }
 
 /// Returns why a reservation's devices are unusable, if they are. An unreachable node counts only once it is lost.
-fn unusable_reason(state: &State, reservation: &Reservation, failing_nodes: &[NodeId]) -> Option<String> {
+pub(crate) fn unusable_reason(state: &State, reservation: &Reservation, failing_nodes: &[NodeId]) -> Option<String> {
     if reservation.allocations.is_empty() {
         return Some("it had no GPUs assigned".to_owned());
     }

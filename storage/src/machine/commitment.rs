@@ -61,7 +61,7 @@ impl State {
     /// ends last.
     #[must_use]
     pub fn commitment_for(&self, tenant: &TenantId, request: Request<'_>, now: Timestamp) -> Option<ReservationId> {
-        let (resources, terms, conditions, _) = request;
+        let (resources, terms, conditions, fields) = request;
         let end = now.plus(Span(START_MS)).plus(terms.duration).plus(terms.grace);
         let fits = |reserved: &&Arc<ReservationRecord>| {
             // An elastic lease would be held to the commitment's size.
@@ -70,6 +70,7 @@ impl State {
                 ..resources.clone()
             };
             self.available_to(reserved).len() >= largest.devices_min as usize
+                && self.spans_nodes(reserved.made.reservation, largest.devices_min, fields)
                 && fits_reservation(self, reserved, (&largest, conditions), true)
         };
         self.reservations_of(tenant)
@@ -77,6 +78,18 @@ impl State {
             .filter(fits)
             .max_by_key(|reserved| reserved.made.window.until)
             .map(|reserved| reserved.made.reservation)
+    }
+
+    /// Whether a reservation can split `devices` GPUs over the number of nodes that a request asks for.
+    #[must_use]
+    pub fn spans_nodes(&self, reservation: ReservationId, devices: u32, fields: &Fields) -> bool {
+        let nodes = fields.nodes.filter(|_| self.cluster.level >= RELEASE_0_4);
+        nodes
+            .zip(self.reservations.get(&reservation))
+            .is_none_or(|(nodes, reserved)| {
+                let (parts, each) = (reserved.made.allocations.iter(), devices / nodes.max(1));
+                parts.filter(|part| part.devices.len() >= each as usize).count() >= nodes as usize
+            })
     }
 
     /// Like [`Self::commitment_for`], for a lease that waits, or for the next task of an array.
@@ -110,13 +123,19 @@ impl State {
 
     fn may_host(&self, reserved: &ReservationRecord, request: Request<'_>, (now, end): (Timestamp, Timestamp)) -> bool {
         let (resources, terms, conditions, fields) = request;
+        let until = reserved.made.window.until;
+        // A later reservation of its GPUs would cut the lease short.
+        let is_free_afterwards = || {
+            self.reserved_from(&reserved.made.allocations, until)
+                .is_none_or(|from| end <= from)
+        };
         terms.plan == Plan::OnDemand
             && fields.on_demand != Some(true)
             && fields.unbilled != Some(true)
             && condition::claimed(conditions).is_none()
             && !resources.is_cpu_only()
             && self.takes_guests(reserved, now)
-            && (may_outlast(terms) || end <= reserved.made.window.until)
+            && (end <= until || (may_outlast(terms) && is_free_afterwards()))
             && self.has_model(reserved, &resources.models)
     }
 

@@ -110,6 +110,16 @@ impl State {
             && self.books.account(tenant).credit_limit_micros == Some(0)
     }
 
+    /// Whether one of a tenant's payments has been charged back and not returned. Scans every payment.
+    pub(super) fn has_chargeback(&self, tenant: &TenantId) -> bool {
+        let is_own = |payment: &OnlinePayment| payment.receipt.as_ref().is_some_and(|paid| paid.tenant == *tenant);
+        let own = self
+            .payments()
+            .filter(|(_, payment)| self.cluster.level >= RELEASE_0_4 && is_own(payment));
+        own.flat_map(|(_, payment)| payment.reversals.values())
+            .any(|reversal| reversal.is_dispute && !reversal.is_returned)
+    }
+
     /// Whether the tenant can change this limit itself. A stop is never backdated to such a limit, or lowering it would
     /// erase the last seconds of each lease from the bill.
     pub(super) fn is_self_imposed(&self, scope: &Scope) -> bool {

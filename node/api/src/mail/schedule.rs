@@ -42,7 +42,6 @@ pub(super) struct Schedule {
     last_tenant: Option<TenantId>,
     /// When the server last accepted a message.
     accepted_ms: u64,
-    has_accepted: bool,
     /// Delivered or abandoned, but not yet recorded in the log.
     pub(super) done: BTreeSet<MailId>,
 }
@@ -61,8 +60,9 @@ impl Schedule {
         for (id, mail) in outbox.filter(|(id, _)| !self.done.contains(id)) {
             let backoff = self.deferred.get(id);
             // Once the server has accepted another message, one more attempt settles an unexplained rejection.
-            let is_due =
-                |backoff: &Backoff| backoff.has_elapsed(now_ms) || (backoff.is_unexplained && self.has_accepted);
+            let is_due = |backoff: &Backoff| {
+                backoff.has_elapsed(now_ms) || (backoff.is_unexplained && self.accepted_ms > backoff.failed_ms)
+            };
             if backoff.is_none_or(is_due) {
                 let round = *queued_per_tenant
                     .entry(&id.tenant)
@@ -92,8 +92,8 @@ impl Schedule {
             .as_ref()
             .is_some_and(|earlier| self.accepted_ms > earlier.failed_ms);
         match fault {
-            None => (self.server, self.accepted_ms, self.has_accepted) = (Backoff::default(), now_ms, true),
-            Some(Fault::Unexplained) if self.has_accepted || age_ms > UNEXPLAINED_REJECTION_MS_MAX => {}
+            None => (self.server, self.accepted_ms) = (Backoff::default(), now_ms),
+            Some(Fault::Unexplained) if others_accepted || age_ms > UNEXPLAINED_REJECTION_MS_MAX => {}
             Some(Fault::Recipient) => {}
             Some(Fault::Unclear | Fault::Message) if age_ms > AMBIGUOUS_REJECTION_MS_MAX && others_accepted => {}
             Some(fault) => {
@@ -142,6 +142,7 @@ mod tests {
     fn an_unexplained_rejection_is_retried_rarely_and_only_until_other_messages_pass() {
         let (mut schedule, unknown) = (Schedule::default(), id("blue", 1));
         let is_due = |schedule: &Schedule, now_ms| !schedule.next([(&unknown, ())].into_iter(), now_ms).is_empty();
+        assert!(schedule.attempted(&id("red", 1), None, 0, 1));
         assert!(!schedule.attempted(&unknown, Some(Fault::Unexplained), 0, 1));
         assert_eq!(
             [60_000, MESSAGE_BACKOFF_MS_MAX + 1].map(|now_ms| is_due(&schedule, now_ms)),

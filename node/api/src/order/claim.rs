@@ -35,10 +35,17 @@ pub(crate) fn claim_with(
     fields: &Fields,
     now: Timestamp,
 ) -> bool {
+    let named = order.reservation;
     claim(state, tenant, order, now);
     if fields.is_gated() {
-        // It also takes a reservation that is full now, and looks for a commitment only when its gate opens.
+        // It also takes a reservation that is full now.
         claim(&state.without_claims(), tenant, order, now);
+    }
+    order.reservation = named.or(order
+        .reservation
+        .filter(|id| state.spans_nodes(*id, order.devices, fields)));
+    if fields.is_gated() {
+        // It looks for a commitment only when its gate opens.
         return false;
     }
     let lease = base_command(order.clone(), tenant.clone());

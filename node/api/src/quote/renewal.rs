@@ -13,7 +13,7 @@ use holdfast_proto::version::RELEASE_0_4;
 use holdfast_storage::machine::state::{Lease, State as Machine};
 
 use super::cost::fees;
-use super::{models_to_price, price_models};
+use super::{models_to_price, price_beyond_commitment, price_models};
 use crate::Api;
 use crate::auth::Caller;
 use crate::body::JsonBody;
@@ -47,7 +47,11 @@ pub(crate) async fn quote(
     if state.cluster.level < RELEASE_0_4 {
         state.cluster.tariff = lease.requested.tariff;
     }
-    let (tenant, order) = (&lease.requested.tenant, order_for(&state, lease, more));
+    let (tenant, mut order) = (&lease.requested.tenant, order_for(&state, lease, more));
+    if state.is_guest(lease.id()) {
+        let added_from = lease.expires.unwrap_or(reading.now.plus(lease.duration));
+        price_beyond_commitment(&state, &mut order, added_from);
+    }
     // The minimum charge and the grace period are billed once for each lease.
     let fees = fees(&state, tenant, more, Span(0)).map(|fees| Fees { minimum_ms: 0, ..fees });
     let models = match lease.keeps_placement() && order.devices > 0 {
@@ -56,7 +60,8 @@ pub(crate) async fn quote(
     };
     let quote = models.and_then(|models| price_models(&state, tenant, &order, &models, fees));
     let mut quote = quote.map_err(|rejection| Failure::rejected(rejection, None))?;
-    (quote.guest, quote.idle_reservation) = (state.is_guest(lease.id()), state.idle_beside(lease, reading.now));
+    quote.guest = state.is_guest(lease.id()) && quote.reservation.is_some();
+    quote.idle_reservation = state.idle_beside(lease, reading.now);
     Ok(reading.respond(&quote))
 }
 

@@ -117,7 +117,7 @@ fn sample_request(method: &str, path: &str, lease: LeaseId, lease_to_delete: Lea
         ("post", "/v1/leases" | "/v1/quotes" | "/v1/previews") => Some(order),
         ("post", "/v1/reservations" | "/v1/reservations/quote") => Some(json!({ "devices": 1, "duration_ms": 60_000 })),
         ("post", "/v1/leases/{lease}/resize") => Some(json!({ "devices": 1 })),
-        ("post", "/v1/leases/{lease}/renew") => Some(json!({ "more_ms": 1_000 })),
+        ("post", "/v1/leases/{lease}/renew" | "/v1/leases/{lease}/renew/quote") => Some(json!({ "more_ms": 1_000 })),
         ("post", "/v1/nodes/{node}/cordon") => Some(json!({ "reason": "fan" })),
         ("post", "/v1/nodes/{node}/drain") => Some(json!({ "deadline_ms": 60_000 })),
         ("post", "/v1/gpus/{gpu}/grade") => Some(json!({ "grade": "quarantined", "reason": "smells" })),

@@ -174,7 +174,7 @@ pub async fn reservations(client: &Client, console: &mut Console<'_>) -> Result<
             };
             let leases: Vec<String> = one.leases.iter().map(ToString::to_string).collect();
             let placement = match one.members.iter().map(|member| member.devices).sum::<u32>() {
-                0 if one.suspended => format!("suspended ({} GPUs)", one.devices),
+                0 if one.suspended => format!("none of {}: suspended", one.devices),
                 0 => format!("none of {} available now", one.devices),
                 up if up < one.devices => format!(
                     "{} ({up} of {} available now)",

@@ -167,7 +167,7 @@ fn report(outcome: &Outcome) -> String {
         text += "invoice settings apply to the whole open month; closed invoices do not change\n";
     }
     text + &match (outcome.applied, outcome.effective_ms.map(Timestamp)) {
-        (true, None) => "applied to leases and reservations requested from now on".to_owned(),
+        (true, None) => "applied to leases and reservations requested from now on, to renewals and volumes, and to services after their notice".to_owned(),
         (true, Some(at)) => format!("scheduled for {at}"),
         (false, None) => "dry run: would apply now".to_owned(),
         (false, Some(at)) => format!("dry run: would apply at {at}"),

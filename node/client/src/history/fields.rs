@@ -47,7 +47,7 @@ pub(super) fn describe(set: &FieldsSet, node: Option<String>) -> String {
         }
         Entity::Reservation(id) if fields.waive_fee.is_some() => format!("the cancellation fee of {id} was waived"),
         Entity::Reservation(id) if fields.suspended == Some(true) => format!("{id} is suspended for lack of funds"),
-        Entity::Reservation(id) if fields.suspended.is_some() => format!("{id} has resumed"),
+        Entity::Reservation(id) if fields.suspended.is_some() => format!("the suspension of {id} has ended"),
         Entity::Reservation(id) => format!("{id} is a commitment for {} months", fields.months.unwrap_or(0)),
         Entity::Cluster if let Some(nodes) = fields.awaited_disks => {
             format!("leases wait for surviving disks; nodes yet to join: {nodes}")

@@ -80,7 +80,7 @@ function Commitment(props: Props): JSX.Element {
     <Card title={label ?? id} actions={status}>
       {rest.suspended && (
         <p class="callout warn">
-          {t("It holds no GPUs and is not billed. It resumes once the balance covers it and its GPUs are free.")}
+          {t("It holds no GPUs, and is still billed. It resumes once the balance covers it and GPUs are free.")}
         </p>
       )}
       <Facts

@@ -1,7 +1,7 @@
 // All tenants, or with `?tenant=` one tenant's account.
 import type { JSX } from "preact";
 import type { Schemas } from "../api/client";
-import { money, number, rate, round } from "../format";
+import { money, number, price, round } from "../format";
 import { link, parameter } from "../location";
 import { isOperator } from "../session";
 import { t } from "../text";
@@ -94,7 +94,7 @@ function List(): JSX.Element {
                 title: t("Hourly rate"),
                 numeric: true,
                 minor: true,
-                cell: ({ account }) => rate(account.micros_per_hour, account.currency),
+                cell: ({ account }) => price(account.micros_per_hour, account.currency),
               },
               {
                 title: t("Spent this month"),

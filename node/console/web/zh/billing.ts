@@ -478,8 +478,8 @@ export const billing = {
   "A new role revokes their tokens, including those of their scripts.": "更改角色将撤销其令牌，包括其脚本使用的令牌。",
   "Held for commitments and running work": "为包期和运行中的任务预留",
   "{amount} held": "已预留 {amount}",
-  "It holds no GPUs and is not billed. It resumes once the balance covers it and its GPUs are free.":
-    "暂停期间不占用 GPU，也不计费。余额充足且 GPU 空闲后将自动恢复。",
+  "It holds no GPUs, and is still billed. It resumes once the balance covers it and GPUs are free.":
+    "暂停期间不占用 GPU，但仍会计费。余额充足且 GPU 空闲后将自动恢复。",
   "Reservations and commitments": "预留与包期",
   "Shortest reservation": "最短预留时长",
   "1 minute; 1 day for self-service": "1 分钟；自助客户 1 天",

@@ -1,4 +1,5 @@
-//! Whether a tenant's money covers its reservations. One that it does not cover is suspended, and holds no GPUs.
+//! Whether a tenant's money covers its reservations. One that it does not cover is suspended: it holds no GPUs,
+//! and is still billed.
 //!
 //! `books` is the billing state, `cluster.level` is the cluster version, and a reservation record's `made` is the
 //! reservation itself.
@@ -21,6 +22,12 @@ impl State {
     #[must_use]
     pub fn is_suspended(&self, reservation: ReservationId) -> bool {
         self.fields_of(&Entity::Reservation(reservation)).suspended == Some(true)
+    }
+
+    /// Whether a reservation's suspension has ended, and it has not got GPUs again. That time is neither billed nor
+    /// downtime, for which its tenant would earn a credit.
+    pub(in crate::machine) fn awaits_gpus(&self, made: &Reservation) -> bool {
+        made.allocations.is_empty() && self.fields_of(&Entity::Reservation(made.reservation)).suspended == Some(false)
     }
 
     /// Returns a tenant's reservations that are not suspended, oldest first.
@@ -51,18 +58,11 @@ impl State {
         uncovered.map(|made| made.reservation).collect()
     }
 
-    /// Whether a reservation may have GPUs: it is not suspended, or its tenant's money covers it again.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn may_hold_gpus(&self, made: &Reservation, now: Timestamp) -> bool {
-        let is_covered = |cover: i128| {
-            let all = self.standing_reservations(&made.tenant).chain([made]);
-            all.map(|made| self.earmark(made, now)).sum::<i128>() <= cover
-        };
-        !self.is_suspended(made.reservation)
-            || self
-                .cover(&made.tenant, &self.funds_of(&made.tenant, now))
-                .is_none_or(is_covered)
+    /// Whether a tenant's money covers a suspended reservation again, beside its standing ones.
+    pub(in crate::machine) fn covers_again(&self, made: &Reservation, funds: &Funds, now: Timestamp) -> bool {
+        let all = self.standing_reservations(&made.tenant).chain([made]);
+        let cost: i128 = all.map(|made| self.earmark(made, now)).sum();
+        self.cover(&made.tenant, funds).is_none_or(|cover| cost <= cover)
     }
 
     /// Returns the part of a limited tenant's funds that is set aside for its reservations and running leases.
@@ -87,23 +87,14 @@ impl State {
     /// Checks a new reservation against the tariff's limits.
     ///
     /// # Errors
-    /// When it is too short, too far ahead or one too many, or only trial credit would pay for it.
+    /// When it is too short, too far ahead or one too many.
     #[doc(hidden)]
-    pub fn check_reservation_terms(
-        &self,
-        tenant: &TenantId,
-        window: Window,
-        micros_per_hour: u64,
-        now: Timestamp,
-    ) -> Result<(), Rejection> {
-        if self.cluster.level < RELEASE_0_4 {
-            return Ok(());
-        }
-        let terms = self.current_policy().reservations;
-        let (shortest, ahead_max, count_max) = terms.limits(self.is_self_service(tenant));
+    pub fn check_reservation_terms(&self, tenant: &TenantId, window: Window, now: Timestamp) -> Result<(), Rejection> {
+        let (shortest, ahead_max, count_max) = self.current_policy().reservations.limits(self.is_self_service(tenant));
         let problem = match window.length() {
+            _ if self.cluster.level < RELEASE_0_4 => return Ok(()),
             _ if self.reservations_of(tenant).count() >= count_max => {
-                format!("the tariff allows tenant {tenant} at most {count_max} reservations")
+                format!("the tariff limits the number of tenant {tenant}'s reservations to {count_max}")
             }
             length if length < shortest => {
                 format!("the tariff's shortest reservation for tenant {tenant} is {shortest}")
@@ -111,14 +102,25 @@ impl State {
             _ if window.from.since(now) > ahead_max => {
                 format!("the tariff lets tenant {tenant} reserve at most {ahead_max} ahead")
             }
-            length => match self.payment_needed(tenant, (length, micros_per_hour), now) {
-                Some(micros) if !terms.trial_credit => format!(
-                    "trial credit cannot pay for a reservation; pay at least {} first",
-                    display::amount(micros, self.currency(self.cluster.tariff))
-                ),
-                _ => return Ok(()),
-            },
+            _ => return Ok(()),
         };
+        Err(Rejection::ReservationConflict { problem })
+    }
+
+    /// Checks that a new reservation of this length and hourly rate needs no trial credit, unless the tariff allows it.
+    pub(in crate::machine) fn check_trial_credit(
+        &self,
+        tenant: &TenantId,
+        cost: (Span, u64),
+        now: Timestamp,
+    ) -> Result<(), Rejection> {
+        let applies = self.cluster.level >= RELEASE_0_4 && !self.current_policy().reservations.trial_credit;
+        let Some(micros) = self.payment_needed(tenant, cost, now).filter(|_| applies) else {
+            return Ok(());
+        };
+        let amount = display::amount(micros, self.currency(self.cluster.tariff));
+        let problem =
+            format!("pay at least {amount} more for this reservation; trial credit does not count towards it");
         Err(Rejection::ReservationConflict { problem })
     }
 

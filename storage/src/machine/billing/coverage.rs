@@ -172,18 +172,18 @@ impl Coverage {
         }
     }
 
-    /// Ends the measurement at `at`, because the reservation is suspended.
-    pub(in crate::machine) fn suspend(&mut self, at: Timestamp) {
+    /// Ends the measurement at `at`, while the reservation waits for GPUs after a suspension.
+    pub(in crate::machine) fn pause(&mut self, at: Timestamp) {
         *self = self.advanced(at);
         self.window.until = self.window.until.min(at.max(self.window.from));
     }
 
-    /// Continues a suspended measurement from `at` up to `until`. The suspension is neither served nor downtime.
+    /// Continues a paused measurement from `at` up to `until`. The pause is neither served nor downtime.
     pub(in crate::machine) fn resume(&mut self, until: Timestamp, at: Timestamp) {
         if self.window.until < until {
             *self = self.advanced(at);
-            let suspended = std::mem::replace(&mut self.window.until, until);
-            let [early, late] = self.by_month(self.gpus.into(), suspended.max(self.months[0].from), at);
+            let paused = std::mem::replace(&mut self.window.until, until);
+            let [early, late] = self.by_month(self.gpus.into(), paused.max(self.months[0].from), at);
             self.months[0].excused += early;
             self.months[1].excused += late;
         }

@@ -10,6 +10,7 @@ use holdfast_proto::billing::money::{WHOLE_PPM, minor_unit, scale, signed};
 use holdfast_proto::billing::month::STANDARD_MONTH;
 use holdfast_proto::billing::policy::FREE_GRACE;
 use holdfast_proto::billing::tax::TaxRate;
+use holdfast_proto::displacement;
 use holdfast_proto::id::{ReservationId, TenantId};
 use holdfast_proto::lease::EndReason;
 use holdfast_proto::reservation::Reservation;
@@ -253,7 +254,14 @@ impl State {
             .map(|attempt| attempt.billed_by(lease, lease.epoch, self.applied.stamp))
             .filter(|billed| *billed < FREE_GRACE)
             .and_then(|billed| Some(Span(self.funded_span(lease)?.0.saturating_add(billed.0))));
-        capped.into_iter().chain(funded).fold(terms.grace, Span::min)
+        // A lease that names a commitment must not wait for its guests.
+        let displaced = self.displaced.get(&lease.id()).filter(|_| self.is_guest(lease.id()));
+        let yielded = matches!(displaced, Some(displacement::Cause::Reserved(_))).then_some(FREE_GRACE);
+        capped
+            .into_iter()
+            .chain(funded)
+            .chain(yielded)
+            .fold(terms.grace, Span::min)
     }
 
     /// Returns how much longer a running lease can run within its tenant's limits, at the current burn rate.

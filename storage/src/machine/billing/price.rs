@@ -183,26 +183,32 @@ impl State {
     pub(in crate::machine) fn blocked(
         &self,
         tenant: &TenantId,
-        (project, user): super::funds::Spender<'_>,
+        spender: super::funds::Spender<'_>,
         free: bool,
     ) -> Option<Cause> {
-        let account = self.books.accounts.get(tenant)?;
-        // `books.level` is the level of the last alert about a limit.
-        let exhausted = |scope| self.books.level(tenant, &scope) == Level::Exhausted;
-        let project_with_hard_budget =
-            project.filter(|project| account.projects.get(project).is_some_and(|budget| budget.stop));
-        match account.status {
+        match self.books.accounts.get(tenant)?.status {
             Status::Suspended => Some(Cause::Suspended),
             Status::Closed => Some(Cause::Closed),
             Status::Active if free => None,
-            Status::Active if exhausted(Scope::Funds) => Some(Cause::Funds),
-            Status::Active => {
-                let over_budget = account.budgets().any(|(scope, budget)| budget.stop && exhausted(scope))
-                    || project_with_hard_budget.is_some_and(|project| exhausted(Scope::Project(project.clone())))
-                    || user.is_some_and(|user| exhausted(Scope::Member(user.to_owned())));
-                over_budget.then_some(Cause::Budget)
-            }
+            // `books.level` is the level of the last alert about a limit.
+            Status::Active if self.books.level(tenant, &Scope::Funds) == Level::Exhausted => Some(Cause::Funds),
+            Status::Active => self.is_over_budget(tenant, spender).then_some(Cause::Budget),
         }
+    }
+
+    /// Whether a budget that stops this spender's workloads is spent.
+    pub(in crate::machine) fn is_over_budget(
+        &self,
+        tenant: &TenantId,
+        (project, user): super::funds::Spender<'_>,
+    ) -> bool {
+        let account = self.books.account(tenant);
+        let exhausted = |scope| self.books.level(tenant, &scope) == Level::Exhausted;
+        let project_with_hard_budget =
+            project.filter(|project| account.projects.get(project).is_some_and(|budget| budget.stop));
+        account.budgets().any(|(scope, budget)| budget.stop && exhausted(scope))
+            || project_with_hard_budget.is_some_and(|project| exhausted(Scope::Project(project.clone())))
+            || user.is_some_and(|user| exhausted(Scope::Member(user.to_owned())))
     }
 
     /// Whether a lease's GPU time is not charged to it: a reservation pays for it, or it is unbilled.

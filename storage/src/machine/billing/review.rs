@@ -6,6 +6,7 @@ use holdfast_proto::billing::account::{Alert, Cause, Level, Notice, Scope, Statu
 use holdfast_proto::billing::money::scale;
 use holdfast_proto::id::{LeaseId, ReservationId, TenantId};
 use holdfast_proto::lease::Plan;
+use holdfast_proto::reservation::Reservation;
 use holdfast_proto::silence::SILENCE_MS_MIN;
 use holdfast_proto::time::{Span, Timestamp};
 use holdfast_proto::volume::{UnpaidNotice, VolumeKind};
@@ -29,6 +30,8 @@ pub(in crate::machine) enum Step {
     Unpaid(UnpaidNotice),
     /// Suspends the reservation of a tenant in debt.
     Suspend(ReservationId),
+    /// Ends a suspension.
+    Reinstate(ReservationId),
 }
 
 /// Returns the time at which to read the meters for an action that was due at `due`.
@@ -112,11 +115,9 @@ impl State {
             }
         }
         for made in self.reservations.values().map(|reserved| &reserved.made) {
-            let cover = funds
-                .get(&made.tenant)
-                .and_then(|funds| self.cover(&made.tenant, funds));
-            let is_due = cover.is_some_and(|cover| cover < 0) && now < made.window.until;
-            steps.extend((is_due && !self.is_suspended(made.reservation)).then_some(Step::Suspend(made.reservation)));
+            if chosen(&made.tenant) && now < made.window.until {
+                steps.extend(self.review_reservation(made, funds.get(&made.tenant), now));
+            }
         }
         if books.accounts.is_empty() && books.policies.is_empty() {
             return steps;
@@ -134,6 +135,15 @@ impl State {
             steps.extend(self.review_waiting(volume, now).filter(|_| changed.is_none()));
         }
         steps
+    }
+
+    /// Suspends a reservation in debt, and ends its suspension once it is covered. `funds` is `None` without limits.
+    fn review_reservation(&self, made: &Reservation, funds: Option<&Funds>, now: Timestamp) -> Option<Step> {
+        if self.is_suspended(made.reservation) {
+            let is_covered = funds.is_none_or(|funds| self.covers_again(made, funds, now));
+            return is_covered.then_some(Step::Reinstate(made.reservation));
+        }
+        (self.cover(&made.tenant, funds?)? < 0).then_some(Step::Suspend(made.reservation))
     }
 
     /// Stops a queued workspace whose account is blocked. Otherwise a later payment would start it.

@@ -38,14 +38,15 @@ impl State {
     }
 
     /// Returns how far a tenant's posted charges, as invoiced, exceed its credit limit. `None` if they do not, or if
-    /// the debt is too large to come from rounding.
+    /// the debt is too large to come from rounding, or may come from a chargeback.
     pub(in crate::machine) fn rounding_overdraft(&self, tenant: &TenantId) -> Option<i64> {
         let (books, currency) = (&self.books, self.currency(self.cluster.tariff));
         let limit = books.accounts.get(tenant)?.credit_limit_micros?;
         let tally = books.tally(books.month()?, tenant, currency)?;
         let funds = books.settled(tenant, currency) + i128::from(limit);
         let overdraft = i64::try_from(i128::from(tally.sums(currency).gross_micros()) - funds).ok()?;
-        (overdraft > 0 && tally.exact_gross() - funds <= self.rounding_allowance(tenant)).then_some(overdraft)
+        let is_small = overdraft > 0 && tally.exact_gross() - funds <= self.rounding_allowance(tenant);
+        (is_small && !self.has_chargeback(tenant)).then_some(overdraft)
     }
 }
 

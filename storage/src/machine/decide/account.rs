@@ -295,6 +295,7 @@ pub(super) fn review(draft: &mut Draft, changed: Option<&TenantId>) {
             Step::Alert(alert) => draft.emit(Event::SpendAlerted(Box::new(alert))),
             Step::Warn(lease, notice) => fees::notify(draft, lease, notice),
             Step::Suspend(reservation) => super::suspension::suspend(draft, reservation),
+            Step::Reinstate(reservation) => super::suspension::reinstate(draft, reservation),
             Step::Stop(lease, cause, at) => stop(draft, lease, cause, at),
             Step::Unpaid(notice) => super::volume::unpaid::advance(draft, notice),
         }

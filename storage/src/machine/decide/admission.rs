@@ -21,17 +21,18 @@ use super::super::draft::Draft;
 use super::account::format_amount;
 use super::validate;
 
-/// Checks a new lease's grace period against the policy and its cap, and that the account can pay for it.
+/// Checks a new lease's grace period against the policy and its cap, and that the account can pay for it. The account
+/// need not pay for a guest, but its cap must allow for being billed on demand later.
 pub(super) fn admit_lease(
     draft: &Draft,
     project: Option<&ProjectId>,
     create: &CreateLease,
     conditions: &[Condition],
-    is_free: bool,
+    (is_unbilled, is_guest): (bool, bool),
 ) -> Result<(), Rejection> {
     let (state, terms, tariff) = (draft.state(), &create.terms, draft.state().cluster.tariff);
     validate::within("grace", terms.grace, Span(0)..=state.current_policy().grace_max)?;
-    if is_free || condition::claimed(conditions).is_some() {
+    if is_unbilled || condition::claimed(conditions).is_some() {
         return admit(draft, &create.tenant, project, None);
     }
     let minimum = if draft.level() >= ACCOUNTING && state.books.account(&create.tenant).is_limited() {
@@ -70,7 +71,8 @@ pub(super) fn admit_lease(
         );
         return Err(validate::out_of_range("cap", format_amount(cap), &allowed));
     }
-    admit(draft, &create.tenant, project, Some(grace_micros.max(minimum_micros)))
+    let cost = Some(grace_micros.max(minimum_micros)).filter(|_| !is_guest);
+    admit(draft, &create.tenant, project, cost)
 }
 
 /// Checks that a tenant is active and, unless the request is free, has more than `micros` left of every hard limit.

@@ -72,11 +72,16 @@ pub(super) fn stop_after_payouts(draft: &mut Draft) {
         _ => None,
     });
     for (tenant, cause) in Vec::from_iter(payouts) {
-        let setting = draft.state().auto_top_up(&tenant);
-        if let Some(mut setting) = setting.filter(|setting| setting.mandate.is_some()).cloned() {
-            revise(&mut setting, None, Some(cause));
-            store(draft, &tenant, setting);
-        }
+        stop(draft, &tenant, Some(cause));
+    }
+}
+
+/// Turns it off, if it is on.
+pub(super) fn stop(draft: &mut Draft, tenant: &TenantId, cause: Option<Stop>) {
+    let setting = draft.state().auto_top_up(tenant);
+    if let Some(mut setting) = setting.filter(|setting| setting.mandate.is_some()).cloned() {
+        revise(&mut setting, None, cause);
+        store(draft, tenant, setting);
     }
 }
 

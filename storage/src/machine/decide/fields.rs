@@ -249,11 +249,6 @@ pub(super) fn store(draft: &mut Draft, command: &Command, fields: &Fields) {
         if let Some(host) = &fields.host {
             record_lapsed_features(draft, &entity, host);
         }
-        // Without a commitment to decline, recording the choice would cost every lease an event.
-        let requested = draft.state().leases.get(&lease).map(|lease| &lease.requested);
-        let has_none =
-            requested.is_some_and(|requested| draft.state().reservations_of(&requested.tenant).next().is_none());
-        fields.on_demand.take_if(|_| has_none);
         let has_dependencies = fields.dependencies().next().is_some();
         if let Some((mounts, lease)) = fields.mounts.as_mut().zip(draft.state().leases.get(&lease)) {
             // Dependencies may still write the lease's volumes, so those snapshots are pinned when its gate opens.

@@ -117,6 +117,7 @@ fn request_with_conditions(
             |state: &State| state.reservation_for(&create.tenant, &create.request, &conditions, lengths, draft.at());
         let found =
             choose(draft.state()).or_else(|| choose(&fields.is_gated().then(|| draft.state().without_claims())?));
+        let found = found.filter(|id| draft.state().spans_nodes(*id, create.request.devices_min, fields));
         conditions.extend(found.map(|reservation| Condition::Claim(Box::new(Claim { reservation }))));
     }
     // A gated lease looks for a commitment when its gate opens.
@@ -203,8 +204,8 @@ fn request(
             draft,
             project,
             create,
-            conditions,
-            is_guest || fields.unbilled == Some(true),
+            if is_guest { &priced } else { conditions },
+            (fields.unbilled == Some(true), is_guest),
         )?;
     }
     draft.emit(Event::LeaseRequested(Box::new(LeaseRequested {

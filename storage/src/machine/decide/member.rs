@@ -40,6 +40,11 @@ fn find(state: &State, tenant: &TenantId, user: &str) -> Option<Membership> {
 }
 
 pub(super) fn store(draft: &mut Draft, tenant: &TenantId, user: &str, member: Membership) {
+    let administers = |member: &Membership| member.is_admin && member.status == MembershipStatus::Active;
+    if draft.state().membership(tenant, user).is_some_and(administers) && !administers(&member) {
+        // The saved card may be theirs, and they can no longer withdraw their consent.
+        super::auto_top_up::stop(draft, tenant, None);
+    }
     fields::change(draft, Entity::Member(tenant.clone(), user.to_owned()), |fields| {
         fields.membership = Some(Box::new(member))
     });

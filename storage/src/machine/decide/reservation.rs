@@ -114,9 +114,9 @@ fn reserve(
     }
     let slots = check_devices(draft, (request, conditions), &args.allocations, window, &[])?;
     let micros_per_hour = draft.state().reservation_rate(tenant, &args.allocations, months)?;
-    draft
-        .state()
-        .check_reservation_terms(tenant, window, micros_per_hour, draft.at())?;
+    let (state, now) = (draft.state(), draft.at());
+    state.check_reservation_terms(tenant, window, now)?;
+    state.check_trial_credit(tenant, (window.length(), micros_per_hour), now)?;
     check_limits(draft, args, window, &existing, &slots, micros_per_hour)?;
     admission::admit_reservation(draft, tenant, project, window, micros_per_hour)?;
     draft.emit(Event::ReservationMade(Box::new(Reservation {
@@ -352,7 +352,7 @@ fn relocate(draft: &mut Draft, args: &MoveReservation) -> Result<(), Rejection> 
     if window.from >= window.until {
         return Err(conflict(format!("{id} is over")));
     }
-    if !draft.state().may_hold_gpus(&reserved.made, draft.at()) {
+    if draft.state().is_suspended(id) {
         return Err(conflict(format!("{id} is suspended")));
     }
     let moved = |allocations: &[Allocation]| moved(&reserved.made, allocations, &args.reason);
@@ -367,9 +367,6 @@ fn relocate(draft: &mut Draft, args: &MoveReservation) -> Result<(), Rejection> 
         let requirements = (&reserved.made.request, draft.state().reserved_with(id));
         check_devices(draft, requirements, &args.allocations, window, &[])?;
         draft.emit(moved(&args.allocations));
-        if draft.state().is_suspended(id) {
-            fields::change(draft, Entity::Reservation(id), |fields| fields.suspended = Some(false));
-        }
     }
     if draft.level() >= ACCOUNTING {
         abandon_placements(draft, id);

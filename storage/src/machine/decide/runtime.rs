@@ -1,5 +1,6 @@
 //! Reconciles billing with the run time that nodes report: charges unmetered time and credits lost progress.
 
+use holdfast_proto::billing::account::Scope;
 use holdfast_proto::billing::ledger::{DEVICE_TIME, Entry, GRACE_TIME, Kind, REPORTED_TIME};
 use holdfast_proto::billing::money::signed;
 use holdfast_proto::billing::runtime::{RankReport, RunTime};
@@ -365,7 +366,14 @@ impl Unsettled {
             .is_limited()
             .then(|| state.funds_of(tenant, at));
         let funds = funds
-            .and_then(|funds| state.headroom(lease, &funds, holdback))
+            .and_then(|mut funds| {
+                // What the tenant has taken away itself erases no time: a lowered budget, or funds charged back.
+                funds.gauges.retain(|gauge| match gauge.scope {
+                    Scope::Funds => gauge.left_micros >= 0 || !state.has_chargeback(tenant),
+                    _ => !state.is_self_imposed(&gauge.scope),
+                });
+                state.headroom(lease, &funds, holdback)
+            })
             .map(|(left, _)| left);
         let service = state.service_of(lease).and_then(|name| {
             let service = state.services.get(&name)?;

@@ -1,4 +1,4 @@
-//! Decides the suspension of a reservation whose money is gone. It resumes when the leader finds GPUs for it again.
+//! Decides the suspension of a reservation whose money is gone.
 
 use holdfast_proto::billing::account::Cause;
 use holdfast_proto::customer::mail::MailTopic;
@@ -12,6 +12,17 @@ use super::{fields, mail, reservation, settle};
 pub(super) fn suspend_uncovered(draft: &mut Draft, tenant: &TenantId) {
     for reservation in draft.state().uncovered(tenant, draft.at()) {
         suspend(draft, reservation);
+    }
+}
+
+/// Ends a suspension, unless an older reservation has just taken the money. The leader then finds GPUs for it.
+pub(super) fn reinstate(draft: &mut Draft, reservation: ReservationId) {
+    let (state, now) = (draft.state(), draft.at());
+    let mut reserved = state.reservations.get(&reservation).into_iter();
+    if reserved.any(|one| state.covers_again(&one.made, &state.funds_of(&one.made.tenant, now), now)) {
+        fields::change(draft, Entity::Reservation(reservation), |fields| {
+            fields.suspended = Some(false)
+        });
     }
 }
 

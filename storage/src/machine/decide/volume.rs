@@ -301,7 +301,10 @@ fn check_growth(state: &State, name: &VolumeName, spender: Spender<'_>, bytes: u
     };
     state
         .blocked(&name.tenant, spender, is_free)
-        .filter(|cause| !is_held(cause))
+        .and_then(|cause| match is_held(&cause) {
+            true => state.is_over_budget(&name.tenant, spender).then_some(Cause::Budget),
+            false => Some(cause),
+        })
         .map_or_else(|| check_quota(state, name, bytes), blocked)
 }
 

@@ -278,13 +278,14 @@ fn count(state: &mut State, id: ReservationId, at: Timestamp) {
         let mut coverage = known.unwrap_or_else(|| Coverage::new(reserved, at));
         let available = state.available_to(reserved);
         if state.cluster.level >= RELEASE_0_4 {
-            // The leases of a suspended reservation are billed to it until they have stopped.
-            match state.is_suspended(id) && available.is_empty() {
-                true => coverage.suspend(at),
+            match state.awaits_gpus(&reserved.made) {
+                true => coverage.pause(at),
                 false => coverage.resume(reserved.made.window.until, at),
             }
         }
-        coverage.set(u32::try_from(available.len()).unwrap_or(u32::MAX), at);
+        // A suspension is billed, or withholding a payment would release a tenant from its commitment.
+        let billed = u32::try_from(available.len()).ok().filter(|_| !state.is_suspended(id));
+        coverage.set(billed.unwrap_or(u32::MAX), at);
         state.books.coverage.insert(id, coverage);
         // After a move, a lease may still hold GPUs on the old node. They count only in place of missing reserved ones.
         let made = &reserved.made;

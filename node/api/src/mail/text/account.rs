@@ -111,8 +111,8 @@ impl Writer<'_> {
             ),
             localized!(
                 self,
-                "It is not billed meanwhile. It resumes once the funds cover it and its GPUs are free.",
-                "暂停期间不计费。余额补足且有空闲 GPU 后将自动恢复。"
+                "It is still billed. It resumes once the funds cover it and enough GPUs are free.",
+                "暂停期间仍会计费。余额补足且有空闲 GPU 后将自动恢复。"
             ),
             self.top_up(),
         ];
@@ -196,8 +196,8 @@ impl Writer<'_> {
             ),
             localized!(
                 self,
-                "It resumes once the tenant has paid. To end it instead, run `holdfast reservation delete {reservation} --waive-fee`.",
-                "租户付款后将自动恢复。如需终止，请运行 `holdfast reservation delete {reservation} --waive-fee`。"
+                "It is still billed, and resumes once the tenant has paid. To end it instead, run `holdfast reservation delete {reservation} --waive-fee`.",
+                "暂停期间仍会计费，租户付款后将自动恢复。如需终止，请运行 `holdfast reservation delete {reservation} --waive-fee`。"
             ),
         ];
         (

@@ -117,7 +117,10 @@ fn details(console: &Console<'_>, account: &AccountView) -> String {
         ),
         (
             "suspended",
-            listed(&account.suspended_reservations, "until funds and GPUs are available"),
+            listed(
+                &account.suspended_reservations,
+                "billed, but without GPUs until the funds cover it",
+            ),
         ),
     ]);
     if account.limits.is_empty() {
@@ -169,7 +172,11 @@ fn name(limit: &SpendLimitView, currency: &str) -> String {
 }
 
 fn format_time_left(ms: Option<u64>) -> String {
-    ms.map(render::duration).unwrap_or_default()
+    const YEAR_MS: u64 = 365 * 86_400_000;
+    match ms {
+        Some(ms) if ms > YEAR_MS => "over a year".to_owned(),
+        ms => ms.map(render::duration).unwrap_or_default(),
+    }
 }
 
 /// Formats the unspent part of a limit. A positive amount is rounded down, so that all of it can be spent. A negative
@@ -218,7 +225,11 @@ pub(super) fn blocked_reason(account: &AccountView) -> Option<String> {
     } else {
         ""
     };
-    Some(format!("workloads{which} cannot run until {cause}"))
+    let storage = match !which.is_empty() && account.storage_micros_per_hour > 0 {
+        true => ". Storage is using up what is held, and reservations are suspended when the balance is gone",
+        false => "",
+    };
+    Some(format!("workloads{which} cannot run until {cause}{storage}"))
 }
 
 #[cfg(test)]

@@ -216,7 +216,7 @@ fn commands_of_other_tools_point_to_the_equivalent() {
 fn a_named_plan_is_told_from_the_default() {
     for line in [
         "lease create 1xh100 --for 1h PLAN -- true",
-        "run 1xh100 PLAN -- true",
+        "run 1xh100 --for 1h PLAN -- true",
         "plan 1xh100 PLAN",
         "service create web 1xh100 PLAN -- true",
     ] {

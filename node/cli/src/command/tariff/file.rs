@@ -436,6 +436,8 @@ mod tests {
         sla = { objective = "99.9%", tiers = { "99.9%" = "5%", "98%" = "50%" } }
         new-tenants = { credit_limit = "prepaid", devices = 8, storage = "500 GB", trial-credit = "$5" }
         cpu = { per_core_hour = "$0.03", per_gib_hour = 0.004, leases_per_tenant = 2 }
+        reservations = { shortest = "1 hour", ahead_max = "30d", per_tenant = 2, trial_credit = true }
+        Billing.service_notice = "14 days"
         discounts = { blue = "12.5 %" }
         commitments = { 6 = "35%", 36 = "none" }
         gpus = { H100 = "3.10 USD", "RTX 4090".on-demand = 1_000, t4 = "none", a100.spot = "none" }

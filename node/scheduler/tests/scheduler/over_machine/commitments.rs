@@ -109,6 +109,17 @@ fn a_commitment_that_fills_its_node_moves_to_another_and_back() {
 }
 
 #[test]
+fn guests_on_a_full_node_get_their_commitment_back_together() {
+    let mut blue = Committed::new(&[(2, "a100"), (2, "a100")], 2);
+    let guests = [1, 1].map(|devices| blue.start(devices));
+    let named = blue.cluster.claim(blue.id, 1);
+    blue.run(1);
+    assert_eq!(guests.map(|lease| blue.runs(lease)), [Some((1, 2)); 2]);
+    blue.release(named);
+    assert_eq!(guests.map(|lease| blue.runs(lease)), [Some((1, 0)); 2]);
+}
+
+#[test]
 fn on_a_full_cluster_the_newest_guests_are_preempted_together_and_resume() {
     let mut blue = Committed::new(&[(4, "a100")], 4);
     let guests = [1, 1, 1, 1].map(|devices| blue.start(devices));
@@ -154,6 +165,26 @@ fn a_guest_fails_over_although_its_commitment_cannot_move() {
     blue.cluster.lose(NodeId(2));
     blue.run(3);
     assert_eq!(blue.runs(guest), Some((2, 4)));
+}
+
+#[test]
+fn a_guest_does_not_keep_a_commitment_on_a_cordoned_node() {
+    let mut blue = Committed::new(&[(2, "a100"), (2, "a100")], 2);
+    let guest = blue.start(1);
+    let (node, reason) = (NodeId(blue.cluster.nodes_of(guest)[0]), String::new());
+    blue.cluster
+        .apply(
+            operator(),
+            Command::CordonNode {
+                node,
+                cordoned: true,
+                reason,
+            },
+        )
+        .unwrap();
+    let named = blue.cluster.claim(blue.id, 1);
+    blue.run(2);
+    assert_eq!([blue.runs(named), blue.runs(guest)], [Some((1, 0)), Some((1, 2))]);
 }
 
 /// Whatever runs by default, a lease that names the commitment starts within two steps if the other named ones leave room.
