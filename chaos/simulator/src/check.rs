@@ -13,6 +13,7 @@ pub mod content;
 pub mod delivery;
 pub mod exclusion;
 pub mod expiry;
+pub(crate) mod floor;
 pub mod grants;
 pub mod ledger;
 pub mod linearize;
@@ -328,6 +329,7 @@ impl Default for Checkers {
             Box::new(ledger::Ledger::default()),
             Box::new(money::Money::default()),
             Box::new(commitments::Commitments::default()),
+            Box::new(floor::Floor::default()),
             Box::new(time::Time::default()),
             Box::new(grants::Grants::default()),
             Box::new(sweeps::Sweeps::default()),

@@ -6,6 +6,7 @@
 
 pub mod assembly;
 mod auto_top_up;
+mod cheater;
 pub mod checkpoint_files;
 mod checkpoints;
 pub mod clients;
@@ -195,6 +196,8 @@ struct WorldResult {
 const RENTERS_PER_1000: u64 = 300;
 /// Share of runs in which customers sign up and pay.
 const CUSTOMERS_PER_1000: u64 = 200;
+/// Share of runs with a cheating customer and price changes.
+const CHEATERS_PER_1000: u64 = 300;
 
 async fn run_world(options: Options, plan: Plan, judge: Judge) -> WorldResult {
     // A mutant's targeted plan relies on fixed voter indexes.
@@ -286,6 +289,9 @@ fn start_clients(cluster: &Cluster, count: u64) -> Vec<runtime::JoinHandle<()>> 
     }
     if count > 0 && cluster.mutant.is_none() && runtime::stream("customers", &[]).chance(CUSTOMERS_PER_1000) {
         clients.push(runtime::spawn_on(Host::WORLD, customers::run(cluster.clone())));
+    }
+    if count > 0 && cluster.mutant.is_none() && runtime::stream("cheaters", &[]).chance(CHEATERS_PER_1000) {
+        clients.push(runtime::spawn_on(Host::WORLD, cheater::run(cluster.clone())));
     }
     for (number, interval_ms_max) in SUBSCRIBERS {
         runtime::spawn_on(

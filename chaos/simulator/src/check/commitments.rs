@@ -1,5 +1,5 @@
 //! Checks that a commitment is billed while its GPU is available, and that cancelling it costs the remaining term.
-//! Simulated commitments have one GPU.
+//! These commitments have one GPU; [`super::floor`] checks those on two nodes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,6 +13,7 @@ use holdfast_proto::placement::Exit;
 use holdfast_proto::reservation::{Reservation, ReservationCharge};
 use holdfast_proto::silence::SILENCE_MS_MIN;
 
+use super::floor::CHEATER;
 use super::{Checker, Observation};
 
 #[derive(Debug)]
@@ -100,7 +101,7 @@ impl Commitments {
         }
         self.accrued_until_ms = record.at.0;
         match &record.event {
-            Event::ReservationMade(made) => {
+            Event::ReservationMade(made) if made.tenant.as_str() != CHEATER => {
                 let commitment = Commitment {
                     reservation: (**made).clone(),
                     claimants: BTreeSet::new(),

@@ -193,6 +193,12 @@ impl Account {
         }
     }
 
+    /// Moves to a later tariff.
+    fn follow(&mut self, tariff: u32, policy: &Policy) {
+        (self.tariff, self.minimum_ms) = (tariff, policy.minimum.0);
+        self.discount_ppm = policy.discount_of(&self.tenant).into();
+    }
+
     fn open(&mut self, at_ms: u64) {
         self.metered = true;
         self.interval = Some(BillingInterval {
@@ -247,8 +253,12 @@ impl Ledger {
             account.plan == Plan::Spot && self.policy(account.tariff).is_some_and(|policy| policy.spot_floating);
         let price = |device: &DeviceId| {
             let model = self.models.get(device)?;
-            let floating = self.spot.get(model).filter(|_| is_floating);
-            floating.or(self.prices.get(&(account.tariff, model.clone(), account.plan)))
+            let listed = |plan| self.prices.get(&(account.tariff, model.clone(), plan)).copied();
+            // A floating price stays between a fifth of the on-demand price of the lease's own tariff and all of it.
+            let floating = self.spot.get(model).zip(listed(Plan::OnDemand)).filter(|_| is_floating);
+            floating
+                .map(|(spot, list)| (*spot).clamp(list / 5, list))
+                .or(listed(account.plan))
         };
         let part = |part: &Allocation| match part.devices.is_empty() {
             true => self.cpu_rate(account, part),
@@ -465,7 +475,14 @@ impl Ledger {
                 from,
             } => return self.reprice(*lease, *micros_per_hour, from.0),
             Event::FieldsSet(set) => {
+                let terms = set
+                    .fields
+                    .tariff
+                    .map(|tariff| (tariff, self.policy(tariff).cloned().unwrap_or_default()));
                 if let Some(account) = set.lease().and_then(|lease| self.accounts.get_mut(&lease)) {
+                    terms
+                        .into_iter()
+                        .for_each(|(tariff, policy)| account.follow(tariff, &policy));
                     account.unbilled |= set.fields.unbilled == Some(true);
                     account.billed_max = set.fields.billed_milli_max.map_or(account.billed_max, Into::into);
                 }
@@ -529,7 +546,7 @@ impl Checker for Ledger {
             Observation::Decided { events, .. } => {
                 let is_out_of_funds = |notice: Notice| matches!(notice.cause, Some(Cause::Funds | Cause::Budget));
                 self.is_backdated = events.iter().any(|record| match &record.event {
-                    Event::SpotPriceChanged(_) | Event::SpendAlerted(_) => true,
+                    Event::SpotPriceChanged(_) | Event::SpendAlerted(_) | Event::LeaseRepriced { .. } => true,
                     Event::FieldsSet(set) => set.fields.notice.is_some_and(is_out_of_funds),
                     Event::LeaseEnding { lease, reason } => *reason == EndReason::Capped && self.warned.contains(lease),
                     _ => false,

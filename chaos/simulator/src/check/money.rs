@@ -13,7 +13,7 @@ use holdfast_proto::billing::ledger::{DEVICE_TIME, Kind, MINIMUM_TIME, REPORTED_
 use holdfast_proto::condition;
 use holdfast_proto::event::{Event, EventRecord, LeaseRequested};
 use holdfast_proto::id::{Attempt, Epoch, LeaseId, NodeId, TenantId};
-use holdfast_proto::lease::{Isolation, LeaseKind};
+use holdfast_proto::lease::{EndReason, Isolation};
 use holdfast_proto::placement::Exit;
 use holdfast_proto::tariff::ChargeLine;
 use holdfast_proto::version::{ACCOUNTING, RESILIENCE};
@@ -67,10 +67,12 @@ struct Run {
     metered_ms: u64,
     /// A platform failure affected the attempt, so part of it may be free.
     faulted: bool,
+    /// Log time of the first failure or outage that may have affected it.
+    disturbed_ms: Option<u64>,
     /// The attempt is a gang's, and was accepted during an announced restart of one of its nodes.
     accepted_in_restart: bool,
-    /// All ranks have reported their start.
-    activated: bool,
+    /// Log time at which all ranks had reported their start.
+    activated_ms: Option<u64>,
     partitioned: bool,
     /// The attempt's rate is zero, as on reserved GPUs, so its grace period produces no charge.
     is_unpriced: bool,
@@ -119,6 +121,8 @@ pub(crate) struct Money {
     waits_for_node: BTreeMap<LeaseId, bool>,
     /// Tenants whose spending limits may have truncated a charge.
     limited: BTreeSet<TenantId>,
+    /// Leases that were stopped by their cap, a budget or a lack of funds.
+    capped: BTreeSet<LeaseId>,
     /// Nodes whose measurements are wrong or gone.
     unreliable: BTreeSet<NodeId>,
     /// Nodes in an announced restart.
@@ -171,7 +175,7 @@ impl Money {
             run.billed_ms += line.until.since(line.from).0 - line.unpaid.0;
             // A grace period that is reported late is billed as reported time too.
             let is_run_time = line.meter.as_str() == REPORTED_TIME && line.until.since(line.from).0 > grace_ms;
-            if is_run_time && run.accepted_in_restart && !run.activated {
+            if is_run_time && run.accepted_in_restart && run.activated_ms.is_none() {
                 return Err(format!("{} is billed for waiting for a restarting node", line.lease));
             }
             run.is_unpriced = line.micros_per_hour == 0;
@@ -258,7 +262,8 @@ impl Money {
     fn await_reports(&mut self, returned: NodeId) {
         if self.level >= RESILIENCE && self.restarting.contains(&returned) {
             for (key, run) in &self.runs {
-                if run.activated && self.reserved.contains(&key.lease) && run.ranks.contains_key(&returned) {
+                if run.activated_ms.is_some() && self.reserved.contains(&key.lease) && run.ranks.contains_key(&returned)
+                {
                     self.paused.insert(*key, run.ranks.keys().copied().collect());
                 }
             }
@@ -328,6 +333,13 @@ impl Money {
                 latest_run.into_iter().for_each(|(_, run)| run.faulted = true);
             }
             Event::AttemptEnded { lease, .. } | Event::LeaseEnding { lease, .. } => {
+                if let Event::LeaseEnding {
+                    reason: EndReason::Capped,
+                    ..
+                } = record.event
+                {
+                    self.capped.insert(*lease);
+                }
                 for (_, run) in self.runs.iter_mut().filter(|(key, _)| key.lease == *lease) {
                     // A move from an unreachable node is a failover, so the time that the log did not observe is free.
                     let is_moved = run.stopped_ms.is_none() && matches!(record.event, Event::AttemptEnded { .. });
@@ -337,14 +349,29 @@ impl Money {
             }
             other => self.replay_fault(other, at_ms),
         }
+        self.record_disturbance(record);
         Ok(())
+    }
+
+    fn record_disturbance(&mut self, record: &EventRecord) {
+        for run in self.runs.values_mut().filter(|run| run.disturbed_ms.is_none()) {
+            run.disturbed_ms = match &record.event {
+                Event::SilenceEnded { since } => Some(since.0),
+                Event::NodeQuieted { node, .. } | Event::NodeRegistered { node, .. }
+                    if run.ranks.contains_key(node) =>
+                {
+                    Some(record.at.0)
+                }
+                _ => (run.faulted || run.partitioned).then_some(record.at.0),
+            };
+        }
     }
 
     fn replay_fault(&mut self, event: &Event, at_ms: u64) {
         match event {
             _ if let Some(node) = event.reconnected() => drop(self.restarting.remove(&node)),
             Event::LeaseActivated { lease, epoch, .. } if let Some(run) = self.latest_run(*lease, *epoch) => {
-                run.activated = true;
+                run.activated_ms.get_or_insert(at_ms);
             }
             Event::FieldsSet(set) if let Some((lease, wait_ms)) = set.lease().zip(set.fields.failover_after_ms) => {
                 self.waits_for_node.insert(lease, wait_ms > 0);
@@ -359,7 +386,7 @@ impl Money {
                 self.restarting.remove(node);
                 if self.level >= RESILIENCE {
                     self.mark_faulted(*node, |run| {
-                        run.ranks.len() > 1 && !run.activated && run.stopped_ms.is_none()
+                        run.ranks.len() > 1 && run.activated_ms.is_none() && run.stopped_ms.is_none()
                     });
                 }
             }
@@ -395,7 +422,7 @@ impl Money {
             .for_each(|run| run.faulted |= applies(run));
     }
 
-    /// Fails if an attempt was billed for more time than it ran or, absent faults and spending limits, for less.
+    /// Fails if an attempt was billed for more time than it ran, or for less than it owes.
     fn check_bill(&self, run: &Run, lease: &LeaseRequested) -> Result<(), String> {
         let ranks = || run.ranks.values().filter(|rank| rank.started_ms > 0);
         let longest_ms = ranks().map(|rank| rank.ran_ms).max().unwrap_or(0);
@@ -418,9 +445,6 @@ impl Money {
         {
             return Err(format!("ran {longest_ms} ms and is billed {} ms", run.billed_ms));
         }
-        let may_be_truncated = lease.terms.cap_micros.is_some()
-            || lease.kind == LeaseKind::Service
-            || self.limited.contains(&lease.tenant);
         let frozen_ms: u64 = ranks()
             .map(|rank| rank.changed_ms - rank.started_ms - rank.ran_ms)
             .sum();
@@ -449,7 +473,18 @@ impl Money {
         // Up to 10 s of the grace period are free, capped at the billed time. Ranks of a failed gang get 2 s.
         let free_ms = lease.terms.grace.0.clamp(2_000, 10_000).min(run.billed_ms);
         let free_ms = free_ms.max(lease.terms.grace.0 * u64::from(run.is_unpriced));
-        match !run.faulted && !may_be_truncated && run.billed_ms + run.reserved_ms + free_ms + slack_ms < ran_ms {
+        let has_limit = lease.terms.cap_micros.is_some() || self.limited.contains(&lease.tenant);
+        let owed_ms = match run.disturbed_ms.filter(|_| run.faulted || has_limit) {
+            // A fault may make the rest free, or let the workload outrun its limit. The time before it is owed.
+            Some(disturbed_ms) => {
+                let undisturbed_ms = disturbed_ms.saturating_sub(run.activated_ms.unwrap_or(u64::MAX));
+                ran_ms.min(undisturbed_ms.saturating_sub(DETECTION_DELAY_MS))
+            }
+            // The delay of a stop at a limit is free.
+            None if self.capped.contains(&lease.lease) => ran_ms.saturating_sub(DETECTION_DELAY_MS),
+            None => ran_ms,
+        };
+        match run.billed_ms + run.reserved_ms + free_ms + slack_ms < owed_ms {
             true => Err(format!("ran {longest_ms} ms and is billed only {} ms", run.billed_ms)),
             false => Ok(()),
         }
@@ -509,63 +544,4 @@ impl Checker for Money {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::workload::client;
-
-    /// Checks the bill of a gang whose ranks executed for 10 s and 30 s.
-    fn accepts(first_froze: bool, billed_ms: u64) -> bool {
-        let create = client::lease(2, 0, 0, false);
-        let mut lease = LeaseRequested {
-            lease: LeaseId::from_index(1),
-            tenant: create.tenant,
-            project: None,
-            kind: create.kind,
-            label: None,
-            request: create.request,
-            terms: create.terms,
-            workload: create.workload,
-            tariff: 1,
-        };
-        (lease.terms.cap_micros, lease.terms.grace.0) = (None, 0);
-        let rank = |ran_ms, is_frozen| Rank {
-            started_ms: 1,
-            changed_ms: 1 + ran_ms,
-            ran_ms,
-            is_frozen,
-            exited: true,
-        };
-        let run = Run {
-            ranks: [(NodeId(1), rank(10_000, first_froze)), (NodeId(2), rank(30_000, false))].into(),
-            last_report_ms: 30_001,
-            billed_ms,
-            ..Run::default()
-        };
-        Money::default().check_bill(&run, &lease).is_ok()
-    }
-
-    #[test]
-    fn only_a_crash_soon_after_an_awaited_interruption_is_a_fault() {
-        let is_fault = |code, reconnected_ms, waits_for_node| {
-            let mut run = Run {
-                reconnected_ms,
-                ..Run::default()
-            };
-            run.record_exit(NodeId(1), &Exit::Code(code), 40_000, waits_for_node);
-            run.faulted
-        };
-        assert!(is_fault(1, Some(10_000), Some(true)));
-        assert!(!is_fault(1, Some(9_999), Some(true)));
-        assert!(!is_fault(1, None, Some(true)));
-        assert!(!is_fault(0, Some(10_000), Some(true)));
-        assert!(!is_fault(1, Some(10_000), None));
-    }
-
-    #[test]
-    fn only_the_wait_for_a_frozen_rank_is_free() {
-        assert!(accepts(true, 10_000));
-        assert!(!accepts(true, 3_000), "the time before the freeze is owed");
-        assert!(!accepts(false, 10_000), "nobody waits for a rank that has exited");
-        assert!(accepts(false, 30_000));
-    }
-}
+mod tests;

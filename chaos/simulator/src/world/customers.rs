@@ -69,7 +69,8 @@ pub(super) async fn run(cluster: Cluster) {
 fn check(state: &State) -> Result<(), String> {
     let tenant = setup::name(TENANT);
     let unreversed = state.payments().filter(|(_, payment)| {
-        payment.receipt.is_some() && payment.reversals.values().all(|reversal| reversal.is_returned)
+        payment.receipt.as_ref().is_some_and(|receipt| receipt.tenant == tenant)
+            && payment.reversals.values().all(|reversal| reversal.is_returned)
     });
     let unreversed: BTreeSet<_> = unreversed.map(|(reference, _)| reference).collect();
     let statements = state.books.statements().filter(|(_, of, ..)| **of == tenant);

@@ -14,7 +14,7 @@ use holdfast_proto::lease::{Isolation, LeaseStatus, Plan};
 use holdfast_proto::placement::Allocation;
 use holdfast_proto::reservation::ReserveDevices;
 use holdfast_proto::time::{Span, Timestamp};
-use holdfast_proto::version::ACCOUNTING;
+use holdfast_proto::version::RELEASE_0_4;
 use holdfast_storage::machine::State;
 use holdfast_storage::machine::state::Run;
 
@@ -39,9 +39,10 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Opens both accounts and makes the commitment, before other tenants take the GPUs.
 pub(super) async fn open(cluster: &Cluster) {
     for _ in 0..100 {
-        // Wait for a cluster version (`level`) with accounting, and for all nodes to be schedulable.
-        let ready =
-            |state: &State| state.cluster.level >= ACCOUNTING && state.nodes.values().all(|node| node.is_schedulable());
+        // Wait for a cluster version (`level`) with guests, and for all nodes to be schedulable.
+        let ready = |state: &State| {
+            state.cluster.level >= RELEASE_0_4 && state.nodes.values().all(|node| node.is_schedulable())
+        };
         if let Some(state) = heal::leader(cluster)
             .map(|(_, live)| live.state())
             .filter(|state| ready(state))
@@ -238,5 +239,11 @@ fn missing_lease_commands(state: &State) -> Vec<Command> {
         .into_iter()
         .chain(has_funds.then_some(prepaid));
     let absent = wanted.filter(|wanted| !state.live_leases().any(|lease| lease.requested.label == wanted.label));
-    absent.map(|lease| Command::CreateLease(Box::new(lease))).collect()
+    let create = |lease: CreateLease| {
+        // The on-demand leases must pay for their own time.
+        let mut fields = Fields::default();
+        fields.on_demand = (lease.terms.plan == Plan::OnDemand).then_some(true);
+        Command::CreateLease(Box::new(lease)).with_fields(fields)
+    };
+    absent.map(create).collect()
 }
