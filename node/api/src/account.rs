@@ -257,6 +257,11 @@ pub(crate) fn views(
         let sums = drafts
             .get(&(tenant.clone(), currency.to_owned()))
             .map(|draft| draft.sums(currency));
+        // Money that is gone cannot be held.
+        let cover = account
+            .credit_limit_micros
+            .unwrap_or(0)
+            .saturating_add_signed(funds.balance_micros);
         AccountView {
             status: account.status,
             address: account.address.clone(),
@@ -268,7 +273,7 @@ pub(crate) fn views(
             billed_micros: sums.map(|sums| sums.net_micros),
             micros_per_hour: funds.micros_per_hour,
             storage_micros_per_hour: storage_rate,
-            held_micros: state.held_micros(&tenant, now),
+            held_micros: state.held_micros(&tenant, now).min(cover),
             idle_reservations: idle_reservations(state, &tenant, now),
             suspended_reservations: reservations.filter(|id| state.is_suspended(*id)).collect(),
             lasts_ms: stopping.filter_map(|limit| limit.lasts_ms).min(),

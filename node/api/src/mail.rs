@@ -21,6 +21,7 @@ pub use holdfast_client::wire::mail as wire;
 use holdfast_proto::command::Command;
 use holdfast_proto::customer::CustomerAction;
 use holdfast_proto::customer::mail::{Contact, Mail, MailId};
+use holdfast_proto::fields::Entity;
 use holdfast_proto::id::TenantId;
 use holdfast_proto::rejection::Rejection;
 use holdfast_proto::setting::Setting;
@@ -67,8 +68,14 @@ fn is_leader(api: &Api) -> bool {
     api.parts().standing.leadership().leader == Some(api.parts().node)
 }
 
+/// Returns every undelivered message. One about a pending sign-up names a tenant that does not exist yet.
 fn outbox(state: &Machine) -> impl Iterator<Item = (&MailId, &Mail)> {
-    state.tenants.keys().flat_map(|tenant| state.outbox_of(tenant))
+    // Messages sort after all payments.
+    let after_payments = state.fields.iter_from(&Entity::Payment(char::MAX.to_string()));
+    after_payments.filter_map(|(entity, fields)| match entity {
+        Entity::Mail(id) => Some((id, fields.mail.as_deref()?)),
+        _ => None,
+    })
 }
 
 fn oldest(state: &Machine) -> Option<Timestamp> {

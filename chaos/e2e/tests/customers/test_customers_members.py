@@ -27,6 +27,7 @@ LEASE_REQUEST = {"devices": 1, "duration_ms": 60_000, "command": ["true"]}
 # Valid bodies by the path's last segment, so that only ownership stands in a request's way.
 BODIES = {
     "renew": {"more_ms": 60_000},
+    "quote": {"more_ms": 60_000},
     "resize": {"devices": 1},
     "rename": {"name": "renamed"},
     "fork": {"name": "copy"},

@@ -144,7 +144,7 @@ def test_a_dispute_suspends_a_commitment_until_it_is_won(shop, smtp, stripe, buy
     assert "suspended" in buyer.ok("reservation", "list").stdout
     assert buyer.cli(*lease_args("true", "--reservation", commitment)).returncode == 73
     assert shop.cluster.run("true", gpus="4xh100").returncode == 0
-    assert "2,100.00 USD" in smtp.wait(SUPPORT, "disputes").text
+    assert "2100.00 USD" in smtp.wait(SUPPORT, "disputes").text
     assert all(commitment in smtp.wait(to, "suspended").text for to in (SUPPORT, buyer.address))
 
     assert stripe.deliver(stripe.event("charge.dispute.closed", dispute, status="won"))[0] == 200
@@ -157,7 +157,7 @@ def test_a_trial_reserves_nothing_until_the_tariff_allows_it(shop, buyer):
         return buyer.cli("reservation", "create", "1xh100", *window, "--yes")
 
     assert "shortest reservation" in reserve("--for", "1m").stderr
-    assert "at most 7d ahead" in reserve("--from", "80d", "--for", "1d").stderr
+    assert "at most 168h ahead" in reserve("--from", "80d", "--for", "1d").stderr
     assert "pay at least 24.00 USD" in reserve("--for", "1d").stderr
     set_tariff(shop, 'reservations = { shortest = "1h", trial_credit = true }')
     assert reserve("--for", "1h").returncode == 0

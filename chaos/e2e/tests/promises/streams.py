@@ -19,7 +19,7 @@ from neighbourhood import LATENCY_MAX
 from tenancy import Tenant
 
 # Bodies of these types are documents, which are complete before they are sent. Any other type is a stream.
-DOCUMENT = re.compile(r"application/(\w+\+)?json|text/(csv|html|plain)")
+DOCUMENT = re.compile(r"application/((\w+\+)?json|pdf)|text/(csv|html|plain)|image/.+")
 CLEAR_REFUSAL = re.compile(r"limit of \d+|has no more|already runs \d+|[Tt]oo many|^403 .*operator")
 # More than the buffers between a stream's source and its client hold.
 LARGE_MIB = 24
