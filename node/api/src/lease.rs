@@ -373,11 +373,7 @@ pub fn view(state: &Machine, lease: &Lease, now: Timestamp) -> LeaseView {
         status: status_name(state.reported_status(lease, state.applied.stamp)).to_owned(),
         since_ms: lease.since.0,
         end_reason: lease.end_reason(),
-        waits_because: gates::reason(state, lease)
-            .filter(|_| lease.end_reason().is_none())
-            .or_else(|| lease.reason.clone())
-            .as_deref()
-            .map(wording::reason),
+        waits_because: waits_because(state, lease),
         exit_code: lease.exit_code,
         requested_ms: lease.requested_at.0,
         duration_ms: lease.duration.0,
@@ -422,6 +418,11 @@ pub fn view(state: &Machine, lease: &Lease, now: Timestamp) -> LeaseView {
             .map(|at| at.0),
     };
     array::view::with_totals(state, fields, now, view)
+}
+
+fn waits_because(state: &Machine, lease: &Lease) -> Option<String> {
+    let gate = gates::reason(state, lease).filter(|_| lease.end_reason().is_none());
+    gate.or_else(|| lease.reason.clone()).as_deref().map(wording::reason)
 }
 
 fn devices(lease: &Lease) -> impl Iterator<Item = DeviceId> {

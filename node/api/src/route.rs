@@ -66,6 +66,7 @@ impl Route {
 pub fn table() -> Vec<Route> {
     cluster_routes()
         .into_iter()
+        .chain(reservation_routes())
         .chain(job_routes())
         .chain(array_routes())
         .chain(report_routes())
@@ -296,6 +297,17 @@ fn job_routes() -> Vec<Route> {
 }
 
 #[rustfmt::skip]
+fn reservation_routes() -> Vec<Route> {
+    vec![
+        route::<reservation::__path_create, _, _>(AuthPolicy::Leases, reservation::create),
+        route::<reservation::__path_quote, _, _>(AuthPolicy::Leases, reservation::quote),
+        route::<reservation::__path_list, _, _>(AuthPolicy::Reads, reservation::list),
+        route::<reservation::__path_cancel, _, _>(AuthPolicy::Leases, reservation::cancel),
+        route::<reservation::__path_waive, _, _>(AuthPolicy::Operator, reservation::waive),
+    ]
+}
+
+#[rustfmt::skip]
 fn cluster_routes() -> Vec<Route> {
     vec![
         route::<lease::__path_create, _, _>(AuthPolicy::Leases, lease::create_with_options),
@@ -317,11 +329,6 @@ fn cluster_routes() -> Vec<Route> {
         route::<quote::__path_quote, _, _>(AuthPolicy::Leases, quote::quote_with_options),
         route::<preview::__path_preview, _, _>(AuthPolicy::Leases, preview::preview_with_options),
         route::<preview::__path_of_lease, _, _>(AuthPolicy::Reads, preview::of_lease),
-        route::<reservation::__path_create, _, _>(AuthPolicy::Leases, reservation::create),
-        route::<reservation::__path_quote, _, _>(AuthPolicy::Leases, reservation::quote),
-        route::<reservation::__path_list, _, _>(AuthPolicy::Reads, reservation::list),
-        route::<reservation::__path_cancel, _, _>(AuthPolicy::Leases, reservation::cancel),
-        route::<reservation::__path_waive, _, _>(AuthPolicy::Operator, reservation::waive),
         route::<node::__path_list, _, _>(AuthPolicy::Reads, node::list),
         route::<node::__path_cordon, _, _>(AuthPolicy::Operator, node::cordon),
         route::<node::__path_uncordon, _, _>(AuthPolicy::Operator, node::uncordon),

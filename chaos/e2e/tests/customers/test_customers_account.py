@@ -108,7 +108,12 @@ def test_the_operator_brands_the_storefront(visit, cluster, tmp_path):  # noqa: 
 def test_spending_is_shown_by_day_and_by_resource(visit, cluster, customer):  # noqa: F811
     rows = read(customer, "usage", "--by", "resource,name,day")["rows"]
     found = {(re.sub(r"-\d+$", "", row["group"]["resource"]), row["group"]["name"]) for row in rows}
-    assert found - {("", "")} == {("lease", "dev"), ("lease", "sweep"), ("workspace dev", "dev"), ("service chat", "chat")}
+    assert found - {("", "")} == {
+        ("lease", "dev"),
+        ("lease", "sweep"),
+        ("workspace dev", "dev"),
+        ("service chat", "chat"),
+    }
     assert len({row["group"]["resource"] for row in rows} - {""}) == 4
     models = read(customer, "usage", "--by", "model")["rows"]
     assert [row["group"]["model"] for row in models] == ["", "rtx4090"]

@@ -104,6 +104,18 @@ def test_a_commitment_pays_by_default_and_a_lease_that_names_it_restarts_nothing
     assert (buyer.show(second)["epoch"], buyer.account()["micros_per_hour"]) == (1, 1_400_000)
 
 
+def test_a_quote_prices_what_the_commitment_does_not_cover(buyer):
+    def most_micros(**request):
+        order = {"devices": 1, "models": ["h100"], "duration_ms": 3_600_000, "command": ["true"], **request}
+        return buyer.customer.ok("POST", "/v1/quotes", order)["most_micros"]
+
+    buyer.pay(600)
+    buyer.commit("1xh100")
+    assert most_micros() == 0
+    assert most_micros(plan="on-demand") == 1_000_000
+    assert 10_000_000 <= most_micros(duration_ms=740 * 3_600_000) < 10_100_000
+
+
 def test_an_exact_payment_is_enough_for_an_array_a_workspace_and_a_service(shop, buyer):
     shop.cluster.ok("credit", "charge", buyer.customer.tenant, 50, "--reference", f"trial-{buyer.address}")
     buyer.pay(511)

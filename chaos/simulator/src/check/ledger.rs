@@ -13,6 +13,7 @@ use holdfast_proto::billing::policy::Policy;
 use holdfast_proto::condition;
 use holdfast_proto::device::ModelName;
 use holdfast_proto::event::{Event, EventRecord};
+use holdfast_proto::fields::FieldsSet;
 use holdfast_proto::id::{DeviceId, Epoch, LeaseId, NodeId, TenantId};
 use holdfast_proto::lease::{EndReason, Plan};
 use holdfast_proto::node_lease::LeaseTiming;
@@ -191,12 +192,6 @@ impl Account {
             None if self.activated => self.open(at_ms),
             None => {}
         }
-    }
-
-    /// Moves to a later tariff.
-    fn follow(&mut self, tariff: u32, policy: &Policy) {
-        (self.tariff, self.minimum_ms) = (tariff, policy.minimum.0);
-        self.discount_ppm = policy.discount_of(&self.tenant).into();
     }
 
     fn open(&mut self, at_ms: u64) {
@@ -449,6 +444,24 @@ impl Ledger {
         }
     }
 
+    fn set_fields(&mut self, set: &FieldsSet) {
+        let policy = set
+            .fields
+            .tariff
+            .and_then(|tariff| self.policy(tariff))
+            .cloned()
+            .unwrap_or_default();
+        let Some(account) = set.lease().and_then(|lease| self.accounts.get_mut(&lease)) else {
+            return;
+        };
+        account.unbilled |= set.fields.unbilled == Some(true);
+        account.billed_max = set.fields.billed_milli_max.map_or(account.billed_max, Into::into);
+        if let Some(tariff) = set.fields.tariff {
+            (account.tariff, account.minimum_ms) = (tariff, policy.minimum.0);
+            account.discount_ppm = policy.discount_of(&account.tenant).into();
+        }
+    }
+
     /// Replays events that open, price, charge or close accounts.
     fn replay_accounting(&mut self, record: &EventRecord) -> Result<(), String> {
         match &record.event {
@@ -474,19 +487,7 @@ impl Ledger {
                 micros_per_hour,
                 from,
             } => return self.reprice(*lease, *micros_per_hour, from.0),
-            Event::FieldsSet(set) => {
-                let terms = set
-                    .fields
-                    .tariff
-                    .map(|tariff| (tariff, self.policy(tariff).cloned().unwrap_or_default()));
-                if let Some(account) = set.lease().and_then(|lease| self.accounts.get_mut(&lease)) {
-                    terms
-                        .into_iter()
-                        .for_each(|(tariff, policy)| account.follow(tariff, &policy));
-                    account.unbilled |= set.fields.unbilled == Some(true);
-                    account.billed_max = set.fields.billed_milli_max.map_or(account.billed_max, Into::into);
-                }
-            }
+            Event::FieldsSet(set) => self.set_fields(set),
             // `edge` is a change in one GPU's health grade.
             Event::DeviceGraded { edge, .. } if edge.grade.ends_work() => drop(self.out_of_service.insert(edge.device)),
             Event::DeviceGraded { edge, .. } => drop(self.out_of_service.remove(&edge.device)),

@@ -333,13 +333,6 @@ impl Money {
                 latest_run.into_iter().for_each(|(_, run)| run.faulted = true);
             }
             Event::AttemptEnded { lease, .. } | Event::LeaseEnding { lease, .. } => {
-                if let Event::LeaseEnding {
-                    reason: EndReason::Capped,
-                    ..
-                } = record.event
-                {
-                    self.capped.insert(*lease);
-                }
                 for (_, run) in self.runs.iter_mut().filter(|(key, _)| key.lease == *lease) {
                     // A move from an unreachable node is a failover, so the time that the log did not observe is free.
                     let is_moved = run.stopped_ms.is_none() && matches!(record.event, Event::AttemptEnded { .. });
@@ -353,7 +346,11 @@ impl Money {
         Ok(())
     }
 
+    /// Records what may make a part of a run free: a stop at a limit, or the first fault.
     fn record_disturbance(&mut self, record: &EventRecord) {
+        if let Event::LeaseEnding { lease, reason } = record.event {
+            self.capped.extend((reason == EndReason::Capped).then_some(lease));
+        }
         for run in self.runs.values_mut().filter(|run| run.disturbed_ms.is_none()) {
             run.disturbed_ms = match &record.event {
                 Event::SilenceEnded { since } => Some(since.0),

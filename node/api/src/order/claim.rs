@@ -35,7 +35,9 @@ pub(crate) fn claim_with(
     fields: &Fields,
     now: Timestamp,
 ) -> bool {
-    let named = order.reservation;
+    let (named, mut all) = (order.reservation, super::fields(order));
+    all.merge(fields);
+    let fields = &all;
     claim(state, tenant, order, now);
     if fields.is_gated() {
         // It also takes a reservation that is full now.

@@ -349,10 +349,8 @@ async fn create_and_attach(
     if let Some((image, archive)) = request.job.image.as_mut().zip(archive) {
         image.archive = Some(archive.send(request.tenant.as_ref(), quiet, client, console).await?);
     }
-    let (mut interrupts, body) = (
-        Interrupts::listen(),
-        plan.body(&WithOptions::new(&request, &lease_options)),
-    );
+    let body = plan.body(&WithOptions::new(&request, &lease_options));
+    let mut interrupts = Interrupts::listen();
     let accepted: LeaseAccepted = tokio::select! {
         accepted = client.command(Method::POST, "/v1/leases", &body) => accepted?.body,
         exit_code = interrupts.next() => return Err(interrupted(exit_code, MAY_EXIST)),

@@ -330,25 +330,8 @@ pub(super) fn describe(console: &Console<'_>, shown: &LeaseWithNotice, task_rows
     let failover = lease.failover.clone().unwrap_or_default();
     let rows = [
         ("devices", format_devices(lease)),
-        (
-            "reservation",
-            match (lease.reservation, lease.idle_reservation) {
-                (Some(claimed), _) if lease.guest => format!("{claimed}, by default"),
-                (Some(claimed), _) => claimed.to_string(),
-                (None, Some(idle)) => format!("none, although {idle} has idle GPUs"),
-                (None, None) => String::new(),
-            },
-        ),
-        (
-            "next rate",
-            lease.next_rate.map_or_else(String::new, |next| {
-                format!(
-                    "{} per hour from {}",
-                    money(next.micros_per_hour, &lease.currency),
-                    when(next.from_ms)
-                )
-            }),
-        ),
+        ("reservation", describe_reservation(lease)),
+        ("next rate", describe_next_rate(console, lease)),
         ("requested", when(lease.requested_ms)),
         ("duration", Span(lease.duration_ms).to_string()),
         ("starts by", lease.start_by_ms.map(when).unwrap_or_default()),
@@ -407,6 +390,22 @@ pub(super) fn describe(console: &Console<'_>, shown: &LeaseWithNotice, task_rows
     );
     text.extend(lease.members.iter().map(member_lines));
     text
+}
+
+fn describe_reservation(lease: &LeaseView) -> String {
+    match (lease.reservation, lease.idle_reservation) {
+        (Some(claimed), _) if lease.guest => format!("{claimed}, by default"),
+        (Some(claimed), _) => claimed.to_string(),
+        (None, Some(idle)) => format!("none, although {idle} has idle GPUs"),
+        (None, None) => String::new(),
+    }
+}
+
+fn describe_next_rate(console: &Console<'_>, lease: &LeaseView) -> String {
+    lease.next_rate.map_or_else(String::new, |next| {
+        let from = render::timestamp(next.from_ms, &console.zone);
+        format!("{} per hour from {from}", money(next.micros_per_hour, &lease.currency))
+    })
 }
 
 fn member_lines(member: &MemberView) -> String {

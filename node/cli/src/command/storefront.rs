@@ -2,7 +2,7 @@
 
 use std::fs::File;
 use std::io::Read;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
@@ -43,7 +43,7 @@ pub struct Changes {
     name: Option<String>,
     /// Your logo: a PNG, JPEG, WebP or SVG file of at most 64 KiB.
     #[arg(long, value_name = "FILE")]
-    logo: Option<PathBuf>,
+    logo: Option<Box<Path>>,
     /// The public page's headline.
     #[arg(long, value_name = "TEXT")]
     headline: Option<String>,

@@ -107,7 +107,7 @@ impl State {
         let placement = lease.placement.as_ref().filter(|_| lease.end_reason().is_none())?;
         self.repricings(lease).iter().find_map(|change| {
             let rate = self.rate_under(lease, change.tariff()).ok()?;
-            Some((change.start(lease.duration, lease.expires)?, rate)).filter(|_| rate != placement.micros_per_hour)
+            (rate != placement.micros_per_hour).then_some((change.start(lease.duration, lease.expires)?, rate))
         })
     }
 }

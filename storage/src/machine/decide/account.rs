@@ -215,16 +215,20 @@ pub(super) fn transact(draft: &mut Draft, transaction: &Transaction, tax_ppm: Op
         true => fees::post(draft, refund::split(draft, transaction, tax_ppm, &entry)),
         false => fees::post(draft, [entry]),
     }
-    if kind == Kind::Payment {
-        let receipt = MailTopic::Receipt {
-            micros: transaction.micros,
-            currency: currency.clone(),
-            reference: transaction.reference.trim().to_owned(),
-        };
-        super::mail::to_administrators(draft, tenant, &receipt);
-    }
+    send_receipt(draft, transaction);
     review(draft, Some(tenant));
     Ok(())
+}
+
+fn send_receipt(draft: &mut Draft, transaction: &Transaction) {
+    if transaction.movement == Movement::Payment {
+        let receipt = MailTopic::Receipt {
+            micros: transaction.micros,
+            currency: transaction.currency.clone(),
+            reference: transaction.reference.trim().to_owned(),
+        };
+        super::mail::to_administrators(draft, &transaction.tenant, &receipt);
+    }
 }
 
 /// Returns the maximum amount of a transaction and the reason for that limit.

@@ -71,7 +71,7 @@ pub(super) fn admit_lease(
         );
         return Err(validate::out_of_range("cap", format_amount(cap), &allowed));
     }
-    let cost = Some(grace_micros.max(minimum_micros)).filter(|_| !is_guest);
+    let cost = (!is_guest).then_some(grace_micros.max(minimum_micros));
     admit(draft, &create.tenant, project, cost)
 }
 

@@ -187,12 +187,8 @@ fn request(
     let is_sandboxed_rdma = draft.state().is_sandboxed_rdma(&create.tenant, fields);
     derived.whole_nodes = is_sandboxed_rdma.then_some(derived.nodes.is_some());
     // A guest may come to be billed on demand.
-    let priced = Vec::from_iter(
-        conditions
-            .iter()
-            .filter(|one| !(is_guest && matches!(one, Condition::Claim(_))))
-            .cloned(),
-    );
+    let mut priced = conditions.to_vec();
+    priced.retain(|one| !(is_guest && matches!(one, Condition::Claim(_))));
     let billed_milli = *draft.state().billed_range(&create.request, &priced, None).end();
     derived.billed_milli_max = Some(billed_milli).filter(|billed| *billed > condition::milli(conditions).into());
     match condition::claimed(conditions) {
@@ -200,13 +196,8 @@ fn request(
         None => check_limits(draft, create, billed_milli, fields.is_gated())?,
     }
     if billed {
-        admission::admit_lease(
-            draft,
-            project,
-            create,
-            if is_guest { &priced } else { conditions },
-            (fields.unbilled == Some(true), is_guest),
-        )?;
+        let payer = (fields.unbilled == Some(true), is_guest);
+        admission::admit_lease(draft, project, create, &priced, payer)?;
     }
     draft.emit(Event::LeaseRequested(Box::new(LeaseRequested {
         // The ID is the log index, so all replicas assign the same one.

@@ -93,17 +93,22 @@ pub(super) fn fold(state: &mut State, record: &EventRecord) {
         Event::BillsImported(import) if let Some(head) = &mut books.head => {
             head.imported = import.through;
             let taxed = Month::of(head.opened_at)..month;
-            for mut record in import.records.iter().cloned() {
-                // A month that closed during the import has its tax and rounding already.
-                if let Record::Entry(entry) = &mut record
-                    && taxed.contains(&entry.month)
-                {
-                    entry.month = month;
-                }
-                books.post(record);
-            }
+            post_imported(books, &import.records, &taxed);
         }
         _ => {}
+    }
+}
+
+/// Posts imported records. The months in `taxed` closed during the import, and have their tax and rounding already, so
+/// their entries go into the open month.
+fn post_imported(books: &mut Books, records: &[Record], taxed: &std::ops::Range<Month>) {
+    for mut record in records.iter().cloned() {
+        if let Record::Entry(entry) = &mut record
+            && taxed.contains(&entry.month)
+        {
+            entry.month = taxed.end;
+        }
+        books.post(record);
     }
 }
 

@@ -28,11 +28,9 @@ pub(super) fn micros(text: &str) -> Result<u64, String> {
 }
 
 pub(super) fn command(world: &mut World, words: &Words) -> Result<Command, String> {
-    let (reservation, allocations) = match words.verb.as_str() {
-        "assign" | "exchange" => (words.opt("reservation"), world.allocations(words)?),
-        _ => (None, Vec::new()),
-    };
-    let reservation = reservation.map(|text| world.reservation(text)).transpose()?;
+    if matches!(words.verb.as_str(), "assign" | "exchange") {
+        return guest_action(world, words).map(Command::from);
+    }
     let state = world.machine.state();
     let tenant = name(words.opt("tenant").unwrap_or("blue"))?;
     let to_message = |error: serde_json::Error| error.to_string();
@@ -84,14 +82,6 @@ pub(super) fn command(world: &mut World, words: &Words) -> Result<Command, Strin
             let overbilled = state.books.overbilled(to).unwrap();
             Action::Rewind { to, overbilled }
         }
-        "assign" => Action::Assign {
-            lease: world.lease(words)?,
-            reservation,
-        },
-        "exchange" => Action::Exchange {
-            reservation: reservation.ok_or("reservation=R1")?,
-            allocations,
-        },
         "cancel-tariff" => Action::CancelTariff,
         "import" => {
             // As a new leader would: from the first event, up to the first batch that is not imported yet.
@@ -106,6 +96,23 @@ pub(super) fn command(world: &mut World, words: &Words) -> Result<Command, Strin
         _ => Action::Tick,
     };
     Ok(action.into())
+}
+
+fn guest_action(world: &mut World, words: &Words) -> Result<Action, String> {
+    let reservation = words
+        .opt("reservation")
+        .map(|text| world.reservation(text))
+        .transpose()?;
+    Ok(match words.verb.as_str() {
+        "assign" => Action::Assign {
+            lease: world.lease(words)?,
+            reservation,
+        },
+        _ => Action::Exchange {
+            reservation: reservation.ok_or("reservation=R1")?,
+            allocations: world.allocations(words)?,
+        },
+    })
 }
 
 /// Formats the billing events whose JSON is too long to read.
