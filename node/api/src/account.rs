@@ -3,6 +3,7 @@
 //! Operators change an account, and its administrators its address and their own budget.
 //! Every token that sees a tenant's leases and events also reads its account.
 
+mod forecast;
 pub(crate) mod notice;
 #[cfg(test)]
 mod tests;
@@ -29,12 +30,13 @@ use holdfast_proto::customer::CustomerAction;
 use holdfast_proto::id::{ProjectId, RequestId, ReservationId, TenantId};
 use holdfast_proto::rejection::Rejection;
 use holdfast_proto::tenant::Role;
-use holdfast_proto::time::Timestamp;
+use holdfast_proto::time::{Span, Timestamp};
 use holdfast_proto::version;
 use holdfast_storage::machine::billing::funds::Gauge;
 use holdfast_storage::machine::state::State as Machine;
 use serde::Deserialize;
 
+use self::forecast::RateChanges;
 use crate::Api;
 use crate::auth::Caller;
 use crate::body::{IdempotencyKey, JsonBody};
@@ -245,11 +247,13 @@ pub(crate) fn views(
         let sum = storage.entry(&item.tenant).or_default();
         *sum = sum.saturating_add(rate);
     }
+    let changes = RateChanges::of(state, now);
     let accounts = state.funds(now, is_selected).into_iter().map(|(tenant, funds)| {
         let account = state.books.account(&tenant);
         let storage_rate = storage.get(&tenant).copied().unwrap_or(0);
         let is_idle = funds.micros_per_hour == storage_rate;
-        let limits: Vec<_> = funds.gauges.iter().map(|gauge| limit(state, gauge, is_idle)).collect();
+        let view = |gauge| limit(state, gauge, changes.runway(state, &tenant, gauge), is_idle);
+        let limits: Vec<_> = funds.gauges.iter().map(view).collect();
         let reservations = state.reservations_of(&tenant).map(|reserved| reserved.made.reservation);
         let stopping = limits
             .iter()
@@ -340,7 +344,7 @@ fn views_for(caller: &Caller, reading: &Reading, only: Option<&TenantId>) -> Res
 }
 
 /// Describes one spend limit: the tenant's funds or a budget. An idle tenant pays only for storage.
-fn limit(state: &Machine, gauge: &Gauge, is_idle: bool) -> SpendLimitView {
+fn limit(state: &Machine, gauge: &Gauge, runway: Option<Span>, is_idle: bool) -> SpendLimitView {
     let (kind, project) = match &gauge.scope {
         Scope::Funds => (SpendLimitKind::Funds, None),
         Scope::Budget | Scope::OwnBudget | Scope::Member(_) => (SpendLimitKind::Budget, None),
@@ -361,7 +365,7 @@ fn limit(state: &Machine, gauge: &Gauge, is_idle: bool) -> SpendLimitView {
         limit_micros: gauge.limit_micros,
         left_micros: gauge.left_micros,
         micros_per_hour: gauge.micros_per_hour,
-        lasts_ms: gauge.runway().map(|runway| runway.0.min(FORECAST_MS_MAX)),
+        lasts_ms: runway.map(|runway| runway.0.min(FORECAST_MS_MAX)),
         stop: gauge.stops,
         // The alert level.
         level: if is_exhausted {

@@ -104,6 +104,18 @@ def test_a_commitment_pays_by_default_and_a_lease_that_names_it_restarts_nothing
     assert (buyer.show(second)["epoch"], buyer.account()["micros_per_hour"]) == (1, 1_400_000)
 
 
+def test_a_job_is_preempted_before_a_workspace_whose_owner_is_told(smtp, buyer):
+    buyer.pay(2100)
+    commitment = buyer.commit("4xh100")
+    job, _ = buyer.start("--grace", "1h", gpus="2xh100")
+    buyer.ok("workspace", "create", "dev", "2xh100", "--yes")
+    buyer.start("--reservation", commitment, gpus="2xh100")
+    assert buyer.show(job)["status"] != "active"
+    assert buyer.customer.ok("GET", "/v1/workspaces/dev")["lease"]["status"] == "active"
+    buyer.start("--reservation", commitment, gpus="2xh100")
+    assert "dev" in smtp.wait(buyer.address, "asked for your commitment").subject
+
+
 def test_a_quote_prices_what_the_commitment_does_not_cover(buyer):
     def most_micros(**request):
         order = {"devices": 1, "models": ["h100"], "duration_ms": 3_600_000, "command": ["true"], **request}
@@ -186,6 +198,7 @@ def test_added_time_and_a_service_follow_a_new_price(shop, smtp, buyer):
     wait(lambda: buyer.show(instance)["micros_per_hour"] == 3_000_000, "the service's new price")
     shown = buyer.show(lease)
     assert (buyer.show(instance)["epoch"], shown["micros_per_hour"]) == (1, 1_000_000)
+    assert buyer.account()["lasts_ms"] < 9 * 3_600_000, "50 dollars at 4, and soon 6, an hour"
     assert shown["next_rate"] == {"from_ms": shown["expires_ms"] - 7_200_000, "micros_per_hour": 3_000_000}
 
 

@@ -271,6 +271,11 @@ impl<'a> Writer<'a> {
             EndReason::Failed => localized!(self, "Job {name} failed", "任务 {name} 运行失败"),
             EndReason::Released => localized!(self, "Job {name} was released", "任务 {name} 已释放"),
             EndReason::Expired => localized!(self, "Job {name} reached its time limit", "任务 {name} 已到期"),
+            EndReason::Preempted if self.state.is_guest(lease) => localized!(
+                self,
+                "Workspace {name} was stopped for a job that asked for your commitment",
+                "工作空间 {name} 已停止，其 GPU 已让给指定使用包期的任务"
+            ),
             EndReason::Preempted => localized!(self, "Job {name} was preempted", "任务 {name} 已被抢占"),
             EndReason::Capped => localized!(
                 self,

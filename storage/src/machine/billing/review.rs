@@ -8,6 +8,7 @@ use holdfast_proto::id::{LeaseId, ReservationId, TenantId};
 use holdfast_proto::lease::Plan;
 use holdfast_proto::reservation::Reservation;
 use holdfast_proto::silence::SILENCE_MS_MIN;
+use holdfast_proto::tariff::affordable;
 use holdfast_proto::time::{Span, Timestamp};
 use holdfast_proto::volume::{UnpaidNotice, VolumeKind};
 
@@ -187,7 +188,7 @@ impl State {
             Status::Suspended => return Some((now, Cause::Suspended)),
             Status::Closed => return Some((now, Cause::Closed)),
             // Its reservation is billed whether it runs or not.
-            Status::Active if self.is_uncharged(lease) => return None,
+            Status::Active if self.is_uncharged(lease) => return self.suspension_ahead(lease, funds?, now),
             Status::Active => {}
         }
         let gauges = funds?.gauges.iter().filter(|gauge| gauge.binds(self.spender(lease)));
@@ -217,6 +218,23 @@ impl State {
         let horizon = now.plus(self.current_policy().stop_notice);
         let in_time = |at: Timestamp| at <= horizon && lease.expires.is_none_or(|expires| at < expires);
         stops.filter(|(at, _)| in_time(*at)).min_by_key(|(at, _)| *at)
+    }
+
+    /// Returns when a debt will suspend a lease's reservation, if that is within the notice period. It only warns: the
+    /// suspension itself stops the lease.
+    fn suspension_ahead(&self, lease: &Lease, funds: &Funds, now: Timestamp) -> Option<(Timestamp, Cause)> {
+        let made = &self.reservations.get(&self.claim_of(lease.id())?)?.made;
+        let (cover, held) = (self.cover(&made.tenant, funds)?, self.earmark(made, now));
+        // Other leases stop before they spend what is held.
+        if 0 < held && held <= cover {
+            return None;
+        }
+        let rate = u64::try_from(self.with_tax(&made.tenant, funds.micros_per_hour.into())).ok()?;
+        let at = now.plus(affordable(u64::try_from(cover).ok()?, rate)?.max(Span(1)));
+        let end = lease
+            .expires
+            .map_or(made.window.until, |expires| expires.min(made.window.until));
+        (at <= now.plus(self.current_policy().stop_notice) && at < end).then_some((at, Cause::Funds))
     }
 
     /// Returns when the current or announced spot price exceeds a lease's ceiling.

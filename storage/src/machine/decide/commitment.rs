@@ -6,11 +6,12 @@ use std::sync::Arc;
 
 use holdfast_proto::billing::account::Cause;
 use holdfast_proto::condition::{Claim, Condition};
+use holdfast_proto::customer::mail::MailTopic;
 use holdfast_proto::displacement::{self, ReservedCause};
 use holdfast_proto::event::Event;
 use holdfast_proto::fields::Entity;
 use holdfast_proto::id::{LeaseId, ReservationId, TenantId};
-use holdfast_proto::lease::LeaseStatus;
+use holdfast_proto::lease::{EndReason, LeaseStatus};
 use holdfast_proto::placement::Allocation;
 use holdfast_proto::rejection::Rejection;
 use holdfast_proto::reservation::Window;
@@ -22,7 +23,7 @@ use super::super::calendar::ReservationRecord;
 use super::super::draft::Draft;
 use super::super::state::{Lease, State};
 use super::attempt::wrong_state;
-use super::{fields, reprice, reservation, settle};
+use super::{fields, mail, reprice, reservation, settle};
 
 /// Makes a lease the guest of a commitment, or bills it on demand, from `from` on.
 fn set_host(draft: &mut Draft, lease: &Lease, host: Option<ReservationId>, from: Timestamp) {
@@ -71,6 +72,15 @@ pub(super) fn assign(draft: &mut Draft, id: LeaseId, host: Option<ReservationId>
                 epoch: lease.epoch,
                 cause: displacement::Cause::Reserved(Box::new(ReservedCause { reservation })),
             });
+            if draft.state().workspace_of(id).is_some() {
+                let topic = MailTopic::Ended {
+                    lease: id,
+                    label: lease.requested.label.clone(),
+                    reason: EndReason::Preempted,
+                    exit_code: None,
+                };
+                mail::to_owner(draft, &lease.requested.tenant, id.index, &topic);
+            }
             settle::preempt(draft, id, &format!("a lease that names {reservation} needs its GPUs"));
         }
         _ => return Err(wrong_state(&lease, "it cannot join or leave a commitment now")),
