@@ -297,6 +297,8 @@ pub(super) fn review(draft: &mut Draft, changed: Option<&TenantId>) {
     for step in draft.state().review(draft.at(), changed) {
         match step {
             Step::Alert(alert) => draft.emit(Event::SpendAlerted(Box::new(alert))),
+            // A suspension in this review has stopped it, and its notice now says why.
+            Step::Warn(lease, _) if is_ending(draft, lease) => {}
             Step::Warn(lease, notice) => fees::notify(draft, lease, notice),
             Step::Suspend(reservation) => super::suspension::suspend(draft, reservation),
             Step::Reinstate(reservation) => super::suspension::reinstate(draft, reservation),
@@ -321,6 +323,10 @@ pub(super) fn stop_unfunded(draft: &mut Draft, end: Timestamp) {
     }
 }
 
+fn is_ending(draft: &Draft, id: LeaseId) -> bool {
+    draft.level() >= RELEASE_0_4 && draft.lease(id).is_ok_and(|lease| lease.end_reason().is_some())
+}
+
 /// Whether this log entry has taken a payment back, which a tenant can do at will.
 fn has_paid_out(draft: &Draft) -> bool {
     let is_payout = |event: &Event| matches!(event, Event::LedgerPosted(entry) if entry.kind == Kind::Payout);
@@ -331,7 +337,7 @@ fn has_paid_out(draft: &Draft) -> bool {
 fn stop(draft: &mut Draft, id: LeaseId, cause: Cause, at: Timestamp) {
     let Ok(lease) = draft.lease(id) else { return };
     // An earlier step of the same review may have ended it.
-    if lease.end_reason().is_some() && draft.level() >= RELEASE_0_4 {
+    if is_ending(draft, id) {
         return;
     }
     fees::warn(draft, &lease, cause, draft.at());
