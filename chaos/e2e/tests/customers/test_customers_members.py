@@ -27,7 +27,6 @@ LEASE_REQUEST = {"devices": 1, "duration_ms": 60_000, "command": ["true"]}
 # Valid bodies by the path's last segment, so that only ownership stands in a request's way.
 BODIES = {
     "renew": {"more_ms": 60_000},
-    "quote": {"more_ms": 60_000},
     "resize": {"devices": 1},
     "rename": {"name": "renamed"},
     "fork": {"name": "copy"},
@@ -144,7 +143,8 @@ def test_no_route_reaches_a_colleagues_private_resources(cluster, team):
             path = re.sub(r"\{(\w+)\}", lambda found, given=given: given.get(found[1], "1"), template)
             for method in [method.upper() for method, operation in operations.items() if "security" in operation]:
                 url = path + QUERIES.get(path, "") if method == "GET" else path
-                body = BODIES.get(path.rsplit("/", 1)[1], {}) if method in ("POST", "PUT") else None
+                action = path.removesuffix("/quote").rsplit("/", 1)[1]
+                body = BODIES.get(action, {}) if method in ("POST", "PUT") else None
                 status, text = bob.http(method, url, body)
                 assert all(leak in url for leak in private_text.findall(text)), (method, url, text)
                 assert status == 404 if is_resource else status < 500, (method, url, text)

@@ -81,6 +81,8 @@ def buyer(shop, stripe):
     set_tariff(shop, 'gpus.h100 = 1\nnew_tenants.trial_credit = 50\nbilling.service_notice = "7d"')
     yield (buyer := Buyer(shop, stripe))
     shop.cluster.ok("tenant", "suspend", buyer.customer.tenant)
+    for lease in shop.operator.ok("GET", "/v1/leases")["leases"]:
+        shop.cluster.cli("release", lease["id"])
     wait(lambda: not shop.operator.ok("GET", "/v1/leases")["leases"], "the leases to end")
     for reservation in shop.operator.ok("GET", "/v1/reservations")["reservations"]:
         shop.cluster.ok("reservation", "delete", reservation["id"], "--waive-fee")
