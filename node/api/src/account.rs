@@ -3,6 +3,7 @@
 //! Operators change an account, and its administrators its address and their own budget.
 //! Every token that sees a tenant's leases and events also reads its account.
 
+pub(crate) mod auto_top_up;
 mod forecast;
 pub(crate) mod notice;
 #[cfg(test)]

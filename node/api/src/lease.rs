@@ -14,9 +14,10 @@ use holdfast_client::wire::cluster::Applied;
 use holdfast_client::wire::event::{HistoryLine, HistoryWithOutages};
 use holdfast_client::wire::goodput::StallView;
 use holdfast_client::wire::lease::{
-    LeaseAccepted, LeaseList, LeaseOrder, LeaseRenewal, LeaseSize, LeaseView, MemberView, NextRate,
+    LeaseAccepted, LeaseList, LeaseOrder, LeaseRenewal, LeaseSize, LeaseView, MemberView,
 };
 use holdfast_client::wire::options::LeaseRequest;
+use holdfast_client::wire::pricing::NextRate;
 use holdfast_proto::command::Command;
 use holdfast_proto::device::DeviceKind;
 use holdfast_proto::event::{Event, EventRecord};

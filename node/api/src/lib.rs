@@ -67,6 +67,7 @@ pub mod preview;
 mod pricing;
 pub mod problem;
 mod profile;
+mod public_address;
 pub mod queue;
 pub mod quote;
 pub mod read;

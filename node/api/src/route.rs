@@ -249,7 +249,7 @@ fn payment_routes() -> Vec<Route> {
         route::<top_up::__path_methods, _, _>(AuthPolicy::Reads, top_up::methods),
         route::<top_up::__path_create, _, _>(AuthPolicy::Leases, top_up::create),
         route::<auto_top_up::__path_show, _, _>(AuthPolicy::Reads, auto_top_up::show),
-        route::<auto_top_up::__path_turn_off, _, _>(AuthPolicy::Leases, auto_top_up::turn_off),
+        route::<account::auto_top_up::__path_turn_off, _, _>(AuthPolicy::Leases, account::auto_top_up::turn_off),
         route::<payment::list::__path_list, _, _>(AuthPolicy::Reads, payment::list::list),
         route::<stripe::webhook::__path_receive, _, _>(AuthPolicy::Nothing, stripe::webhook::receive),
         route::<payment::callback::__path_receive, _, _>(AuthPolicy::Nothing, payment::callback::receive),

@@ -23,9 +23,9 @@ use crate::auth::{Caller, OfTenant, tenant_of, token_time};
 use crate::body::{IdempotencyKey, JsonBody};
 use crate::command::issue;
 use crate::problem::Failure;
+use crate::public_address;
 use crate::read::{self, Reading};
 use crate::secret::ListQuery;
-use crate::storefront::address;
 
 /// The nodes that have the host key, ready ones first. A worker's claim to have it is not trusted.
 fn servers(state: &Machine) -> Vec<(&Node, &SshServer)> {
@@ -41,7 +41,10 @@ fn addresses(state: &Machine) -> Vec<String> {
     for (node, ssh) in servers(state) {
         let (is_down, mut own) = (node.status != NodeStatus::Ready, node.spec.address.clone());
         own.main_port = ssh.port;
-        let public = ssh.address.clone().or_else(|| address::of_port(state, node, ssh.port));
+        let public = ssh
+            .address
+            .clone()
+            .or_else(|| public_address::of_port(state, node, ssh.port));
         ranked.extend(public.map(|address| ((is_down, false), address)));
         // Clients try each address in turn, so the node's own remains as a fallback.
         ranked.extend(ssh.address.is_none().then(|| ((is_down, true), own.to_string())));

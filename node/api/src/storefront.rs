@@ -1,6 +1,5 @@
 //! `/v1/storefront` and `/v1/sign-ups`: the public storefront's settings, and sign-up approval.
 
-pub(crate) mod address;
 pub(crate) mod branding;
 pub(crate) mod catalog;
 pub(crate) mod contact;

@@ -25,7 +25,6 @@ use crate::calendar::{book, restrict_to};
 use crate::cluster_view::ClusterView;
 use crate::limits::Limits;
 use crate::plan::find;
-use crate::reservations::unusable_reason;
 use crate::{explain, request};
 
 /// Leases of one kind that a check considers for one commitment.
@@ -33,8 +32,8 @@ const TRIES_MAX: usize = 64;
 /// Of those, how many get a dry run. Each needs its own view of the cluster.
 const DRY_RUNS_MAX: usize = 4;
 
-/// Returns the actions that a commitment needs now.
-pub(crate) fn step(state: &State, record: &ReservationRecord, now: Timestamp) -> Vec<Action> {
+/// Returns the actions that a commitment needs now. `is_usable` says whether all its GPUs can start leases.
+pub(crate) fn step(state: &State, record: &ReservationRecord, is_usable: bool, now: Timestamp) -> Vec<Action> {
     let id = record.made.reservation;
     if !state.takes_guests(record, now) {
         return Vec::new();
@@ -53,8 +52,7 @@ pub(crate) fn step(state: &State, record: &ReservationRecord, now: Timestamp) ->
             None => victims.into_iter().map(|lease| assign(lease, None)).collect(),
         };
     }
-    let repairs = repair(state, record, placed, now);
-    if !repairs.is_empty() {
+    if !is_usable && let Some(repairs) = repair(state, record, placed, now) {
         return repairs;
     }
     let action = overflow(state, id, now).or_else(|| fill(state, record, now));
@@ -231,23 +229,23 @@ fn move_all(state: &State, record: &ReservationRecord, now: Timestamp) -> Option
 
 /// Replaces a commitment's unusable GPUs while only guests run on it, which a relocation would wait for. `startable`
 /// counts the leases that name it and can start as it is.
-fn repair(state: &State, record: &ReservationRecord, startable: usize, now: Timestamp) -> Vec<Action> {
+fn repair(state: &State, record: &ReservationRecord, startable: usize, now: Timestamp) -> Option<Vec<Action>> {
     let (made, id) = (&record.made, record.made.reservation);
     let running = Vec::from_iter(placed_on(state, id));
     let has_only_guests = !running.is_empty() && running.iter().all(|lease| state.is_guest(lease.id()));
-    if !has_only_guests || unusable_reason(state, made, &[]).is_none() {
-        return Vec::new();
+    if !has_only_guests {
+        return None;
     }
     let is_accepted = |action: &Action| state.after(action, now).is_some();
     if let Some(exchange) = around(state, made, &running, now).filter(is_accepted) {
-        return vec![exchange];
+        return Some(vec![exchange]);
     }
     let is_wanted = state.named_waiters(id).count() > startable;
-    match is_wanted.then(|| move_all(state, record, now)).flatten() {
-        Some(exchange) if is_accepted(&exchange) => vec![exchange],
-        Some(_) => running.iter().map(|lease| assign(lease.id(), None)).collect(),
-        None => Vec::new(),
-    }
+    let exchange = is_wanted.then(|| move_all(state, record, now))??;
+    Some(match is_accepted(&exchange) {
+        true => vec![exchange],
+        false => running.iter().map(|lease| assign(lease.id(), None)).collect(),
+    })
 }
 
 /// Whether a waiting lease could be placed now.

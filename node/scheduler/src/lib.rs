@@ -31,6 +31,7 @@ pub mod gates;
 mod holds;
 mod lease_timing;
 mod limits;
+mod make_room;
 pub mod pack;
 pub mod packing;
 mod pass;
@@ -48,15 +49,12 @@ mod retention;
 mod services;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 
 use holdfast_proto::command::Command;
-use holdfast_proto::condition::LEVEL;
 use holdfast_proto::device::ModelName;
 use holdfast_proto::id::{Epoch, LeaseId, NodeId};
-use holdfast_proto::lease::Plan;
 use holdfast_proto::placement::Allocation;
-use holdfast_proto::reservation::{self, Window};
+use holdfast_proto::reservation::Window;
 use holdfast_proto::time::Timestamp;
 use holdfast_storage::machine::calendar::ReservationRecord;
 use holdfast_storage::machine::state::Lease;
@@ -75,7 +73,6 @@ use self::pack::mix::Mix;
 use self::packing::mix_request;
 use self::pass::{HeldCapacity, Outcome, Pass};
 use self::plan::find;
-use self::preempt::{Scope, evict, priority_victims, victims};
 use self::reason::{Reason, diagnose};
 use self::reservations::Reservations;
 use self::reserve::{BackfillHold, earliest_for};
@@ -505,54 +502,6 @@ impl Scheduler {
         let mut outside = free.clone();
         outside.grant(hold.lease, demand.milli, &hold.allocations);
         Some(HeldCapacity { hold, outside })
-    }
-
-    /// Frees devices for a waiting lease. Tries preempting spot leases, then migrating or shrinking leases, then
-    /// priority preemption if enabled. Unless it is `first`, only spot is tried: the first lease would take whatever
-    /// others freed.
-    fn preempt(
-        &mut self,
-        now_ms: u64,
-        stamp: Timestamp,
-        state: &State,
-        (free, starts): (&FreeCapacity, Option<Timestamp>),
-        demand: &Demand<'_>,
-        first: bool,
-    ) -> Vec<Command> {
-        let Some(precedence) = state.leases.get(&demand.lease).map(|lease| lease.precedence()) else {
-            return Vec::new();
-        };
-        let may_migrate = first && state.cluster.level >= reservation::LEVEL;
-        let is_candidate = |lease: &Arc<Lease>| {
-            let is_preemptible =
-                state.yields_after(lease, precedence).is_some() && (first || lease.precedence().plan == Plan::Spot);
-            lease.keeps_placement() && (is_preemptible || (may_migrate && !lease.checkpoints.is_empty()))
-        };
-        let may_help = demand.devices_max >= demand.request.devices_min && state.live_leases().any(is_candidate);
-        if state.cluster.level < LEVEL || !may_help {
-            return Vec::new();
-        }
-        let next_ms = self.preempted_ms.map_or(0, |at| at + RECHECK_MS);
-        if now_ms < next_ms && self.preempted_ms != Some(now_ms) {
-            self.replan_at(next_ms);
-            return Vec::new();
-        }
-        self.preempted_ms = Some(now_ms);
-        // Leases become preemptible after their minimum runtime, without any change of state.
-        self.replan_at(now_ms + RECHECK_MS);
-        let spot = victims(state, &free.view, demand, (precedence, Scope::Spot), stamp);
-        let mut evictions = evict(state, &spot, demand.lease);
-        if evictions.is_empty() && may_migrate {
-            evictions = defrag::plan_migrations(state, &free.view, demand, starts, stamp);
-        }
-        if evictions.is_empty() && first && state.preemption.is_some() {
-            let lower = priority_victims(state, &free.view, demand, precedence, stamp);
-            evictions = evict(state, &lower, demand.lease);
-        }
-        if !evictions.is_empty() {
-            self.backfill.remove(&demand.lease);
-        }
-        evictions
     }
 
     fn in_backoff(&mut self, now_ms: u64, lease: LeaseId) -> bool {

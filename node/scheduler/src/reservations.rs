@@ -72,7 +72,9 @@ impl Reservations {
                 None
             };
             if moved.is_none() {
-                commands.extend(commitments::step(state, record, stamp).into_iter().map(Command::from));
+                let is_usable = unusable_reason(state, &record.made, &[]).is_none();
+                let actions = commitments::step(state, record, is_usable, stamp);
+                commands.extend(actions.into_iter().map(Command::from));
             }
             may_relocate &= moved.is_none();
             commands.extend(moved);
@@ -144,7 +146,7 @@ fn relocation(state: &State, record: &ReservationRecord, now: Timestamp) -> Opti
 }
 
 /// Returns why a reservation's devices are unusable, if they are. An unreachable node counts only once it is lost.
-pub(crate) fn unusable_reason(state: &State, reservation: &Reservation, failing_nodes: &[NodeId]) -> Option<String> {
+fn unusable_reason(state: &State, reservation: &Reservation, failing_nodes: &[NodeId]) -> Option<String> {
     if reservation.allocations.is_empty() {
         return Some("it had no GPUs assigned".to_owned());
     }

@@ -1,13 +1,11 @@
-//! `/v1/top-ups/automatic`: shows a tenant's automatic top-up, and turns it off. A checkout turns it on.
+//! `/v1/top-ups/automatic`: shows a tenant's automatic top-up. A checkout turns it on.
 
 use axum::extract::{Query, Request, State};
 use axum::http::StatusCode;
 use axum::response::Response;
-use holdfast_client::wire::cluster::Applied;
 use holdfast_proto::billing::display;
 use holdfast_proto::billing::money::minor_unit;
-use holdfast_proto::customer::CustomerAction;
-use holdfast_proto::customer::auto_top_up::{AutoTopUpAction, CHARGES_MAX, Stop};
+use holdfast_proto::customer::auto_top_up::{CHARGES_MAX, Stop};
 use holdfast_proto::rejection::Rejection;
 use holdfast_proto::version::RELEASE_0_4;
 use holdfast_storage::machine::state::State as Machine;
@@ -16,8 +14,6 @@ use super::config::Settings;
 use super::wire::AutoTopUpView;
 use super::{invalid_amount, stripe};
 use crate::auth::{Caller, OfTenant, tenant_of};
-use crate::body::IdempotencyKey;
-use crate::command::issue;
 use crate::problem::Failure;
 use crate::voter::{is_voter, relay};
 use crate::{Api, read};
@@ -85,18 +81,4 @@ pub(crate) async fn show(
         })
         .to_owned();
     Ok(reading.respond(&view))
-}
-
-/// Turns a tenant's automatic top-up off. A checkout that is already open no longer turns it on.
-#[utoipa::path(delete, path = "/v1/top-ups/automatic", tag = "payments", operation_id = "turn_off_auto_top_up",
-    params(("tenant" = Option<String>, Query, description = "The tenant, for an operator (default: `default`)")),
-    responses((status = 200, description = "It is off", body = Applied)))]
-pub(crate) async fn turn_off(
-    State(api): State<Api>,
-    caller: Caller,
-    IdempotencyKey(request): IdempotencyKey,
-    Query(of): Query<OfTenant>,
-) -> Result<Response, Failure> {
-    let action = CustomerAction::AutoTopUp(tenant_of(&caller, of.tenant)?, AutoTopUpAction::TurnOff);
-    Ok(issue(&api, &caller, request, action.into()).await?.applied())
 }

@@ -22,8 +22,8 @@ use crate::Api;
 use crate::auth::Caller;
 use crate::cluster::currency_of;
 use crate::event::redact::{is_entitled, redact};
+use crate::public_address;
 use crate::read::Reading;
-use crate::storefront::address;
 
 /// Returns one gateway of each zone. This node's comes first, because the caller is known to reach it.
 /// Draining nodes come last, and only for a zone that has no other.
@@ -34,7 +34,8 @@ pub(super) fn gateways(state: &State, own: NodeId) -> Vec<String> {
     nodes.sort_by_key(|node| state.drains.contains_key(&node.spec.node));
     let (mut zones, mut urls) = (BTreeSet::new(), Vec::new());
     for node in nodes {
-        let url = url_of(node.spec.node).map(|url| address::of_gateway(state, node, url).unwrap_or(url.to_owned()));
+        let url =
+            url_of(node.spec.node).map(|url| public_address::of_gateway(state, node, url).unwrap_or(url.to_owned()));
         let url = url.filter(|url| zones.insert(&node.spec.zone) && !urls.contains(url));
         urls.extend(url);
     }

@@ -12,7 +12,7 @@ use utoipa::ToSchema;
 
 use super::checkpoint::FailoverView;
 use super::goodput::{Goodput, StallView};
-use super::pricing::Fees;
+use super::pricing::{Fees, NextRate};
 
 /// Marks CPU or memory as unspecified: the default is reserved, and the workload may use its GPUs' share of the node.
 pub const NODE_SHARE: u32 = u32::MAX;
@@ -487,27 +487,6 @@ pub struct MemberView {
 pub struct LeaseList {
     /// Leases, newest first.
     pub leases: Vec<LeaseView>,
-}
-
-/// A lease's rate under a later tariff.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[non_exhaustive]
-pub struct NextRate {
-    /// When it applies.
-    pub from_ms: u64,
-    /// The hourly rate.
-    pub micros_per_hour: u64,
-}
-
-impl NextRate {
-    #[doc(hidden)]
-    #[must_use]
-    pub fn new(from_ms: u64, micros_per_hour: u64) -> Self {
-        Self {
-            from_ms,
-            micros_per_hour,
-        }
-    }
 }
 
 /// The estimated cost of a lease request.

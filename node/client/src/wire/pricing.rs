@@ -207,3 +207,24 @@ pub struct PlanCost {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub billed_share: Option<super::lease::BilledShare>,
 }
+
+/// A lease's rate under a later tariff.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct NextRate {
+    /// When it applies.
+    pub from_ms: u64,
+    /// The hourly rate.
+    pub micros_per_hour: u64,
+}
+
+impl NextRate {
+    #[doc(hidden)]
+    #[must_use]
+    pub fn new(from_ms: u64, micros_per_hour: u64) -> Self {
+        Self {
+            from_ms,
+            micros_per_hour,
+        }
+    }
+}

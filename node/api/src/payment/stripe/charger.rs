@@ -12,7 +12,7 @@ use holdfast_proto::customer::auto_top_up::{AutoTopUpAction, Charge, Mandate, St
 use holdfast_proto::id::TenantId;
 use holdfast_storage::machine::state::State;
 use serde_json::Value;
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 
 use super::client::Client;
 use super::{CARD, ID, metadata, unit, webhook};
@@ -27,21 +27,22 @@ const POLL: Duration = Duration::from_secs(1);
 const BACKOFF_MAX: Duration = Duration::from_secs(60);
 
 pub(in crate::payment) async fn run(api: Api, account: Stripe) {
-    // Each failing tenant's backoff, and when it ends.
-    let mut failing = BTreeMap::<TenantId, (Duration, Instant)>::new();
+    // Each failing tenant's backoff, and when it ends on the boot clock.
+    let mut failing = BTreeMap::<TenantId, (Duration, Duration)>::new();
+    let now = || Duration::from_millis(api.parts().clock.boot_ms());
     loop {
         sleep(POLL).await;
         let tenants = tenants_with_work(&api, &account);
         failing.retain(|tenant, _| tenants.contains(tenant));
         for tenant in tenants {
-            if failing.get(&tenant).is_some_and(|(_, until)| Instant::now() < *until) {
+            if failing.get(&tenant).is_some_and(|(_, until)| now() < *until) {
                 continue;
             }
             let last = failing.remove(&tenant);
             if let Err(failure) = advance(&api, &account, &tenant).await {
                 tracing::warn!(%tenant, code = %failure.problem().code, "an automatic top-up is delayed");
                 let backoff = last.map_or(POLL, |(backoff, _)| (backoff * 2).min(BACKOFF_MAX));
-                failing.insert(tenant, (backoff, Instant::now() + backoff));
+                failing.insert(tenant, (backoff, now() + backoff));
             }
         }
     }
