@@ -152,14 +152,15 @@ impl Money {
     fn accept(&mut self, key: RunKey, accepted_ms: u64) {
         let nodes = self.nodes.get(&key.lease).into_iter().flatten();
         let ranks: BTreeMap<_, _> = nodes.map(|node| (*node, Rank::default())).collect();
-        let accepted_in_restart =
-            self.level >= RESILIENCE && ranks.len() > 1 && ranks.keys().any(|node| self.restarting.contains(node));
+        let is_restarting = ranks.keys().any(|node| self.restarting.contains(node));
+        let accepted_in_restart = self.level >= RESILIENCE && ranks.len() > 1 && is_restarting;
         self.runs.insert(
             key,
             Run {
                 ranks,
                 accepted_ms,
                 faulted: accepted_in_restart,
+                disturbed_ms: is_restarting.then_some(accepted_ms),
                 accepted_in_restart,
                 ..Run::default()
             },
