@@ -312,6 +312,8 @@ fields! {
     branding: Box<Branding> = version::RELEASE_0_4;
     /// Tenant: its automatic top-up.
     auto_top_up: Box<AutoTopUp> = version::RELEASE_0_4;
+    /// Lease: its share of the hourly rate of the commitment that it last left.
+    guest_micros_per_hour: u64 = version::RELEASE_0_4;
 }
 
 impl Fields {

@@ -9,6 +9,7 @@ use holdfast_proto::tariff::amount_micros;
 use holdfast_proto::time::{Span, Timestamp};
 use holdfast_proto::version::ACCOUNTING;
 
+use crate::machine::meter;
 use crate::machine::state::{Lease, State};
 
 impl State {
@@ -73,6 +74,23 @@ impl State {
         ))
     }
 
+    /// Returns the rate at which a commitment has paid for a guest or former guest, and for how long in the open month.
+    fn time_as_guest(&self, lease: &Lease, at: Timestamp) -> Option<(u64, Span)> {
+        let fields = self.lease_fields(lease.id());
+        let rate = fields
+            .guest
+            .and(self.claimed_rate(lease).or(fields.guest_micros_per_hour))?;
+        let (from, running) = (self.covered_from(lease)?, meter::line(lease, at));
+        let free = lease
+            .meter
+            .lines
+            .iter()
+            .chain(&running)
+            .filter(|line| line.micros_per_hour == 0);
+        let spans = free.map(|line| meter::charged(line).min(line.until.since(from)).0);
+        Some((rate, Span(spans.sum())))
+    }
+
     /// Returns a lease's SLA credit for the open month. Its running time must already be posted up to `at`.
     pub(in crate::machine) fn sla_credit(&self, lease: &Lease, at: Timestamp) -> Option<Entry> {
         if !self.policy(lease.requested.tariff).sla_credits || lease.requested.terms.plan == Plan::Spot {
@@ -81,6 +99,14 @@ impl State {
         let (uptime, tab) = (self.uptime(lease, at), self.books.tab(lease.id()));
         let cost = |span, rate| amount_micros(span, rate).unwrap_or(u64::MAX);
         let (fee, paid) = match self.claim_of(lease.id()) {
+            // A guest may have spent one part of the month on a commitment, and another on demand.
+            _ if let Some((rate, committed)) = self.time_as_guest(lease, at) => {
+                let own = lease.meter.charged_micros.saturating_add(tab.accrued.micros);
+                let paid = own
+                    .saturating_add(cost(committed, rate))
+                    .saturating_sub(tab.before_month_micros);
+                (paid.saturating_add(cost(uptime.down, rate)), paid)
+            }
             Some(_) => {
                 let rate = self.claimed_rate(lease)?;
                 // The reservation is not billed during an outage. Its leases have no charges, so `before_month_micros`

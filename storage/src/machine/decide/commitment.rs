@@ -30,9 +30,12 @@ fn set_host(draft: &mut Draft, lease: &Lease, host: Option<ReservationId>, from:
     let (id, mut conditions) = (lease.id(), draft.state().conditions_of(lease.id()).to_vec());
     conditions.retain(|condition| !matches!(condition, Condition::Claim(_)));
     conditions.extend(host.map(|reservation| Condition::Claim(Box::new(Claim { reservation }))));
+    let former_rate = draft.state().claimed_rate(lease);
     reprice::split(draft, lease, from, |draft| {
         draft.emit(Event::LeaseConditioned { lease: id, conditions });
-        fields::change(draft, Entity::Lease(id), |fields| fields.guest = Some(host.is_some()));
+        fields::change(draft, Entity::Lease(id), |fields| {
+            (fields.guest, fields.guest_micros_per_hour) = (Some(host.is_some()), former_rate);
+        });
     });
 }
 
