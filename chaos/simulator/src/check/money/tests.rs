@@ -74,3 +74,15 @@ fn the_time_before_a_fault_or_a_limit_is_owed() {
     assert!(accepts_with(false, 25_000, capped));
     assert!(!accepts_with(false, 20_000, capped));
 }
+
+#[test]
+fn a_run_that_starts_during_its_nodes_restart_is_disturbed_from_its_start() {
+    let (lease, epoch, attempt) = (LeaseId::from_index(1), Epoch(1), Attempt(1));
+    for (restarting, disturbed_ms) in [(NodeId(1), Some(7)), (NodeId(2), None)] {
+        let mut money = Money::default();
+        money.nodes.insert(lease, vec![NodeId(1)]);
+        money.restarting.insert(restarting);
+        money.accept(RunKey { lease, epoch, attempt }, 7);
+        assert_eq!(money.latest_run(lease, epoch).unwrap().disturbed_ms, disturbed_ms);
+    }
+}
