@@ -36,7 +36,7 @@ use holdfast_storage::machine::state::State as Machine;
 use self::cost::{TimeCost, fees, unit_prices};
 use crate::auth::{Caller, tenant_of};
 use crate::order::alias::Resolved;
-use crate::order::claim::{billed_plan, claim_with};
+use crate::order::claim::{billed_plan, claim_with, has_commitment};
 use crate::order::plan::{self, Planned};
 use crate::order::{conditions, fields, resources};
 use crate::pricing::require_billing;
@@ -83,6 +83,7 @@ pub(crate) async fn quote_with_options(
     let is_guest = claim_with(&reading.state, &tenant, &mut order, &option_fields, reading.now);
     // A gated lease's quote is an upper bound: it uses a commitment too, if that has room when its gate opens.
     let may_join = option_fields.is_gated() && order.plan == Plan::OnDemand && !names_plan;
+    let will_join = may_join && has_commitment(&reading.state, &tenant, &order, &option_fields, reading.now);
     let idle = (order.reservation.is_none() && order.devices > 0 && !may_join)
         .then(|| reading.state.idle_reservation(&tenant, &order.models, reading.now));
     order.tenant = Some(tenant);
@@ -96,7 +97,7 @@ pub(crate) async fn quote_with_options(
         order,
         option_fields.array.map_or(1, |spec| spec.count()),
     )?;
-    (quote.reservation, quote.guest, quote.idle_reservation) = (reservation, is_guest, idle.flatten());
+    (quote.reservation, quote.guest, quote.idle_reservation) = (reservation, is_guest || will_join, idle.flatten());
     let mut response = (StatusCode::OK, axum::Json(&quote)).into_response();
     reading.add_headers(&mut response);
     Ok(response)

@@ -135,7 +135,8 @@ def test_an_exact_payment_is_enough_for_an_array_a_workspace_and_a_service(shop,
     buyer.pay(511)
     commitment = buyer.commit("1xh100")
     assert "outside a reservation" in buyer.ok("balance").stdout and buyer.account()["held_micros"] > 510_000_000
-    buyer.ok(*lease_args("true", "--array", "0-2"))
+    notes = buyer.ok(*lease_args("true", "--array", "0-2")).stderr
+    assert "Your commitment pays" in notes and "funds run out" not in notes
     buyer.ok("workspace", "create", "dev", "1xh100", "--yes")
     assert buyer.customer.ok("GET", "/v1/workspaces/dev")["lease"]["reservation"] == commitment
     buyer.ok("workspace", "stop", "dev")
@@ -194,9 +195,10 @@ def test_added_time_and_a_service_follow_a_new_price(shop, smtp, buyer):
     buyer.ok("service", "create", "web", "1xh100", "--no-upload", "--yes", "--wait", "--", *SERVER)
     (instance,) = [lease["id"] for lease in buyer.customer.ok("GET", "/v1/leases")["leases"]]
     lease, _ = buyer.start()
-    set_tariff(shop, 'gpus.h100 = 3\nbilling.service_notice = "3s"')
+    set_tariff(shop, 'gpus.h100 = 3\nbilling.service_notice = "10s"')
     assert "3.00 USD per hour: at most 6.00 USD" in buyer.ok("lease", "renew", lease, "--for", "2h").stderr
     assert "3.00 USD an hour" in smtp.wait(buyer.address, "service web").text
+    assert "3.00 USD per hour from" in buyer.ok("service", "show", "web").stdout
     wait(lambda: buyer.show(instance)["micros_per_hour"] == 3_000_000, "the service's new price")
     shown = buyer.show(lease)
     assert (buyer.show(instance)["epoch"], shown["micros_per_hour"]) == (1, 1_000_000)
@@ -215,3 +217,14 @@ def test_a_customer_is_welcomed_gets_receipts_and_invites_by_email(shop, smtp, b
         shop.sign_up("applicant@example.com")
     shop.storefront(sign_up="open")
     assert "applicant@example.com" in smtp.wait(SUPPORT, "awaits approval").text
+
+
+# Last, because it adds a node.
+def test_a_gang_is_not_quoted_a_commitment_on_fewer_nodes(shop, buyer):
+    buyer.pay(1100)
+    commitment = buyer.commit("2xh100")
+    order = {"devices": 2, "models": ["h100"], "duration_ms": 3_600_000, "command": ["true"]}
+    assert buyer.customer.ok("POST", "/v1/quotes", order)["reservation"] == commitment
+    shop.cluster.add("--simulate", "1xh100")
+    wait(lambda: len(shop.cluster.json("gpus")["gpus"]) == 5, "the second node's GPU")
+    assert buyer.customer.ok("POST", "/v1/quotes", {**order, "nodes": 2})["most_micros"] == 2_000_000

@@ -2,7 +2,7 @@
 
 use holdfast_client::wire::lease::LeaseOrder;
 use holdfast_proto::fields::Fields;
-use holdfast_proto::id::TenantId;
+use holdfast_proto::id::{ReservationId, TenantId};
 use holdfast_proto::lease::Plan;
 use holdfast_proto::time::{Span, Timestamp};
 use holdfast_storage::machine::state::State as Machine;
@@ -35,9 +35,7 @@ pub(crate) fn claim_with(
     fields: &Fields,
     now: Timestamp,
 ) -> bool {
-    let (named, mut all) = (order.reservation, super::fields(order));
-    all.merge(fields);
-    let fields = &all;
+    let (named, shape) = (order.reservation, super::fields(order));
     claim(state, tenant, order, now);
     if fields.is_gated() {
         // It also takes a reservation that is full now.
@@ -45,13 +43,36 @@ pub(crate) fn claim_with(
     }
     order.reservation = named.or(order
         .reservation
-        .filter(|id| state.spans_nodes(*id, order.devices, fields)));
+        .filter(|id| state.spans_nodes(*id, order.devices, &shape)));
     if fields.is_gated() {
         // It looks for a commitment only when its gate opens.
         return false;
     }
-    let lease = base_command(order.clone(), tenant.clone());
-    let host = state.commitment_for(tenant, (&lease.request, &lease.terms, &conditions(order), fields), now);
+    let host = commitment(state, tenant, order, fields, now);
     order.reservation = order.reservation.or(host);
     host.is_some()
+}
+
+fn commitment(
+    state: &Machine,
+    tenant: &TenantId,
+    order: &LeaseOrder,
+    fields: &Fields,
+    now: Timestamp,
+) -> Option<ReservationId> {
+    let (lease, mut all) = (base_command(order.clone(), tenant.clone()), super::fields(order));
+    all.merge(fields);
+    state.commitment_for(tenant, (&lease.request, &lease.terms, &conditions(order), &all), now)
+}
+
+/// Whether one of the tenant's commitments could run a request once it is idle.
+pub(crate) fn has_commitment(
+    state: &Machine,
+    tenant: &TenantId,
+    order: &LeaseOrder,
+    fields: &Fields,
+    now: Timestamp,
+) -> bool {
+    state.reservations_of(tenant).next().is_some()
+        && commitment(&state.without_claims(), tenant, order, fields, now).is_some()
 }

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use holdfast_client::history::wording;
 use holdfast_client::segment;
+use holdfast_client::wire::pricing::NextRate;
 use holdfast_client::wire::service::{DecisionView, InstanceView, KeyView, MinuteView, ServiceView};
 use holdfast_gateway::link::service_label;
 use holdfast_proto::fields::Entity;
@@ -107,7 +108,19 @@ pub(super) fn of(
         currency: currency_of(state, state.cluster.tariff),
         cost_micros,
         micros_per_hour,
+        next_rate: next_rate(state, service),
     })
+}
+
+fn next_rate(state: &State, service: &Service) -> Option<NextRate> {
+    let leases = service.instances.keys().filter_map(|id| state.leases.get(id));
+    let (mut from, mut total) = (None, 0_u64);
+    for lease in leases.filter(|lease| lease.keeps_placement()) {
+        let (next, current) = (state.next_rate(lease), lease.placement.as_ref()?.micros_per_hour);
+        from = from.max(next.map(|(from, _)| from));
+        total = total.saturating_add(next.map_or(current, |(_, rate)| rate));
+    }
+    Some(NextRate::new(from?.0, total))
 }
 
 fn decisions(service: &Service) -> Vec<DecisionView> {

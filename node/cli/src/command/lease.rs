@@ -427,7 +427,7 @@ async fn print_quote(
         None => quote::priced(&quote, request),
     };
     lines.iter().for_each(|line| console.note(line));
-    if tasks.is_some() {
+    if tasks.is_some() && !quote.guest {
         array::warn::funds(&quote, request.tenant.as_ref(), client, console).await;
     }
     Ok(quote)

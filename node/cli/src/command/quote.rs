@@ -339,6 +339,9 @@ fn with_terms(quote: &Quote, devices: u32, offers: Vec<String>) -> Vec<String> {
             .reservation
             .map(|reservation| reservation_notice(reservation, quote.guest)),
     );
+    if quote.guest && quote.reservation.is_none() {
+        lines.push("Your commitment pays while it has room. These prices apply when it has none.".to_owned());
+    }
     lines.extend(quote.idle_reservation.map(idle_notice));
     lines.extend(offers);
     lines.extend(

@@ -8,6 +8,7 @@ use holdfast_client::wire::checkpoint::FailoverView;
 use holdfast_client::wire::cluster::Applied;
 use holdfast_client::wire::goodput::Goodput;
 use holdfast_client::wire::lease::{LeaseRenewal, LeaseSize, LeaseView, MemberView, Quote};
+use holdfast_client::wire::pricing::NextRate;
 use holdfast_proto::billing::display;
 use holdfast_proto::id::Name;
 use holdfast_proto::lease::Plan;
@@ -331,7 +332,10 @@ pub(super) fn describe(console: &Console<'_>, shown: &LeaseWithNotice, task_rows
     let rows = [
         ("devices", format_devices(lease)),
         ("reservation", describe_reservation(lease)),
-        ("next rate", describe_next_rate(console, lease)),
+        (
+            "next rate",
+            describe_next_rate(console, lease.next_rate, &lease.currency),
+        ),
         ("requested", when(lease.requested_ms)),
         ("duration", Span(lease.duration_ms).to_string()),
         ("starts by", lease.start_by_ms.map(when).unwrap_or_default()),
@@ -401,10 +405,10 @@ fn describe_reservation(lease: &LeaseView) -> String {
     }
 }
 
-fn describe_next_rate(console: &Console<'_>, lease: &LeaseView) -> String {
-    lease.next_rate.map_or_else(String::new, |next| {
+pub(super) fn describe_next_rate(console: &Console<'_>, next: Option<NextRate>, currency: &str) -> String {
+    next.map_or_else(String::new, |next| {
         let from = render::timestamp(next.from_ms, &console.zone);
-        format!("{} per hour from {from}", money(next.micros_per_hour, &lease.currency))
+        format!("{} per hour from {from}", money(next.micros_per_hour, currency))
     })
 }
 

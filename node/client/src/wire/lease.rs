@@ -514,7 +514,8 @@ pub struct Quote {
     #[serde(default, skip_serializing_if = "is_default")]
     pub overage: bool,
     /// The request names no plan, and `reservation` is a commitment. The lease continues on demand if that ends, or if a
-    /// lease that names it needs the GPUs.
+    /// lease that names it needs the GPUs. Without `reservation`, it starts later, and the price applies only if the
+    /// commitment has no room then.
     #[serde(default, skip_serializing_if = "is_default")]
     pub guest: bool,
     /// A reservation of the tenant that has idle GPUs of the same model, but does not pay for this lease.

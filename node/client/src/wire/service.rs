@@ -167,6 +167,9 @@ pub struct ServiceView {
     pub cost_micros: u64,
     /// Its current hourly rate.
     pub micros_per_hour: u64,
+    /// The rate of its current instances once the notice of a new tariff has passed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub next_rate: Option<super::pricing::NextRate>,
     /// The user who owns it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub owner: Option<String>,

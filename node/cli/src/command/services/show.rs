@@ -6,7 +6,7 @@ use holdfast_proto::service::{RequestCounts, ScalingSignal};
 use holdfast_proxy::autoscale::LATENCY_GOAL_MS;
 
 use super::super::render::{command, duration, fields, owned_table, owner, table, timestamp, variant_name};
-use super::super::show::money;
+use super::super::show::{describe_next_rate, money};
 use super::super::terminal::Console;
 use super::settings::schedule_text;
 
@@ -227,6 +227,7 @@ fn summary(console: &Console<'_>, view: &ServiceView) -> String {
                 price(view.micros_per_hour)
             ),
         ),
+        ("next rate", describe_next_rate(console, view.next_rate, &view.currency)),
         ("cap", settings.cap_micros.map(price).unwrap_or_default()),
         (
             "stops at",
