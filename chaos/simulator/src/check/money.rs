@@ -123,6 +123,8 @@ pub(crate) struct Money {
     limited: BTreeSet<TenantId>,
     /// Leases that were stopped by their cap, a budget or a lack of funds.
     capped: BTreeSet<LeaseId>,
+    /// What each lease has been charged, and a millisecond at its last rate.
+    charged: BTreeMap<LeaseId, (u64, u64)>,
     /// Nodes whose measurements are wrong or gone.
     unreliable: BTreeSet<NodeId>,
     /// Nodes in an announced restart.
@@ -168,6 +170,8 @@ impl Money {
     }
 
     fn charge(&mut self, line: &ChargeLine) -> Result<(), String> {
+        let charged = self.charged.entry(line.lease).or_default();
+        *charged = (charged.0 + line.amount_micros, line.micros_per_hour.div_ceil(3_600_000));
         let grace_ms = self.leases.get(&line.lease).map_or(0, |lease| lease.terms.grace.0);
         if let Some(run) = self
             .latest_run(line.lease, line.epoch)
@@ -469,7 +473,11 @@ impl Money {
             .min(lease.terms.duration.0)
             .saturating_sub(waited_ms + unreported_ms);
         // Up to 10 s of the grace period are free, capped at the billed time. Ranks of a failed gang get 2 s.
-        let free_ms = lease.terms.grace.0.clamp(2_000, 10_000).min(run.billed_ms);
+        // A bill that has reached its cap cannot include the rest of those 10 s.
+        let (paid, step) = self.charged.get(&lease.lease).copied().unwrap_or_default();
+        let is_cap_spent = lease.terms.cap_micros.is_some_and(|cap| paid + step >= cap);
+        let free_ms_max = if is_cap_spent { u64::MAX } else { run.billed_ms };
+        let free_ms = lease.terms.grace.0.clamp(2_000, 10_000).min(free_ms_max);
         let free_ms = free_ms.max(lease.terms.grace.0 * u64::from(run.is_unpriced));
         let has_limit = lease.terms.cap_micros.is_some() || self.limited.contains(&lease.tenant);
         let owed_ms = match run.disturbed_ms.filter(|_| run.faulted || has_limit) {
