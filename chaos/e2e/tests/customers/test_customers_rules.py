@@ -145,6 +145,18 @@ def test_an_exact_payment_is_enough_for_an_array_a_workspace_and_a_service(shop,
     assert buyer.account()["micros_per_hour"] == 700_000
 
 
+def test_a_workspace_reports_an_idle_commitment_and_its_coming_stop(shop, buyer):
+    buyer.pay(520)
+    commitment = buyer.commit("1xh100")
+    set_tariff(shop, "gpus.h100 = 720")
+    buyer.ok("workspace", "create", "dev", "1xh100", "--plan", "on-demand", "--yes")
+    (shown,) = wait(
+        lambda: [one for one in buyer.customer.ok("GET", "/v1/workspaces")["volumes"] if "notice" in one], "a notice"
+    )
+    assert shown["notice"]["stop_ms"] - shown["as_of_ms"] < 300_000, "59 dollars at 12 a minute"
+    assert shown["lease"]["idle_reservation"] == commitment
+
+
 def test_a_service_keeps_its_choice_of_plan_through_updates(buyer):
     def uses_commitments():
         return buyer.customer.ok("GET", "/v1/services/web")["uses_commitments"]

@@ -146,9 +146,15 @@ fn build(api: &Api, caller: &Caller, reading: &Reading, usage: &Usage<'_>, volum
         deleted_at_ms: status.unpaid.as_ref().map(|unpaid| unpaid.deadline.0),
         mirror: record.mirror.clone(),
         mirrored: status.mirrored.clone(),
+        notice: None,
         warnings: Vec::new(),
         as_of_ms: reading.now.0,
     };
+    if let Some(live) = view.lease.as_mut().filter(|lease| lease.end_reason.is_none()) {
+        let lease = state.leases.get(&live.id);
+        live.idle_reservation = lease.and_then(|lease| state.idle_beside(lease, reading.now));
+        view.notice = notice::attach(state, live.clone()).notice;
+    }
     view.warnings = warnings(state, volume, &view);
     view
 }
@@ -308,12 +314,9 @@ fn warnings(state: &State, volume: VolumeRef<'_>, view: &VolumeView) -> Vec<Stri
     if view.over_quota {
         warnings.push("the tenant is over its storage quota; see `holdfast storage show`".to_owned());
     }
-    let live = view.lease.clone().filter(|lease| lease.end_reason.is_none());
-    let idle = live
-        .as_ref()
-        .and_then(|live| state.idle_beside(state.leases.get(&live.id)?, Timestamp(view.as_of_ms)));
+    let idle = view.lease.as_ref().and_then(|lease| lease.idle_reservation);
     warnings.extend(idle.map(|id| format!("it pays for its GPUs although {id} has idle ones")));
-    let notice = live.and_then(|lease| notice::attach(state, lease).notice);
+    let notice = view.notice.as_ref();
     warnings.extend(notice.map(|notice| format!("its lease will be stopped at {}: {}", notice.stop, notice.cause)));
     warnings
 }

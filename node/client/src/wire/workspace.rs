@@ -253,6 +253,9 @@ pub struct VolumeView {
     pub mirror: Option<String>,
     /// The mirror's progress.
     pub mirrored: Option<MirrorStatus>,
+    /// The notice that its lease will be stopped.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub notice: Option<super::account::NoticeView>,
     /// Human-readable warnings about the fields above.
     pub warnings: Vec<String>,
     /// The cluster's time of this view.

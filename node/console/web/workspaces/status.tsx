@@ -92,7 +92,7 @@ export function Figures({ workspace, list }: { workspace: View; list?: boolean }
         started &&
           lease?.expires_ms != null && [
             t("Stops in"),
-            duration(Math.min(lease.expires_ms, lease.notice?.stop_ms ?? Infinity) - as_of_ms),
+            duration(Math.min(lease.expires_ms, workspace.notice?.stop_ms ?? Infinity) - as_of_ms),
           ],
         // Earlier snapshots are billed too, so an emptied workspace is not free.
         [t("Billed storage"), size(workspace.billed_bytes)],
@@ -102,8 +102,7 @@ export function Figures({ workspace, list }: { workspace: View; list?: boolean }
   );
 }
 
-export function Warnings({ of: { warnings, deleted_at_ms: at, lease } }: { of: View }): JSX.Element {
-  const notice = lease?.notice;
+export function Warnings({ of: { warnings, deleted_at_ms: at, lease, notice } }: { of: View }): JSX.Element {
   // The view has the facts of two warnings, so those can be translated. A deletion is the first.
   const translated = (reason: string, index: number): string => {
     if (at && !index) return t("it will be deleted on {time} without a top-up", { time: time(at) });
