@@ -268,8 +268,10 @@ impl Cluster {
                 .filter(|node| !state.must_yield_vote(**node));
             staying.count() >= 3
         };
-        let tolerated_by_replica = self.members().filter_map(Machine::live).map(tolerates_loss);
-        // The minimum is `Some(true)` only if at least one replica is running and all of them agree.
+        // A learner may lag so far that it knows nothing of a demotion.
+        let voters = self.members().filter(|machine| !self.is_learner(machine.id));
+        let tolerated_by_replica = voters.filter_map(Machine::live).map(tolerates_loss);
+        // The minimum is `Some(true)` only if at least one of them is running and all agree.
         (!super::demote::is_enabled(self.mutant) || tolerated_by_replica.min() == Some(true))
             && !self.damage_permit_taken.swap(true, SeqCst)
     }
