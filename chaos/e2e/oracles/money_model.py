@@ -225,9 +225,10 @@ class History:
             least = set()
         if not disrupted.isdisjoint(range(stop.least, end.most)):
             least -= between(stop.least, end.most)
-        # After a stalled start, a gang is billed only once all ranks run.
+        # After a stalled start, a gang is billed only once all ranks run. So is one whose report a fault destroys.
         activated = next((at for at in logged("lease-activated") if at >= start.least), end.most)
-        if self.is_start_stalled(nodes, min([start.least, *logged("start-accepted")]), activated):
+        is_unreported = len(nodes) > 1 and bool(kill_times)
+        if is_unreported or self.is_start_stalled(nodes, min([start.least, *logged("start-accepted")]), activated):
             least -= between(start.least, activated + self.tolerance(activated))
         # The grace period counts from the request, however late SIGTERM comes. Only `keep` pays for time beyond it.
         for requested in logged("attempt-ended", "lease-ending")[:1]:
