@@ -107,7 +107,7 @@ fn build(api: &Api, caller: &Caller, reading: &Reading, usage: &Usage<'_>, volum
         .map(|why| format!("preempted: {why}"));
     let stopping = status.interruption.as_ref().filter(|last| last.stopped);
     let interrupted = stopping.map(|last| state.describe_interruption(last));
-    let mut view = VolumeView {
+    let view = VolumeView {
         restart: restart(state, volume),
         node_lost: status.dirty.is_some() && state.unsaved_node(volume).is_none(),
         owner: ownership.owner.map(str::to_owned),
@@ -150,9 +150,13 @@ fn build(api: &Api, caller: &Caller, reading: &Reading, usage: &Usage<'_>, volum
         warnings: Vec::new(),
         as_of_ms: reading.now.0,
     };
+    with_warnings(state, volume, view)
+}
+
+fn with_warnings(state: &State, volume: VolumeRef<'_>, mut view: VolumeView) -> VolumeView {
     if let Some(live) = view.lease.as_mut().filter(|lease| lease.end_reason.is_none()) {
         let lease = state.leases.get(&live.id);
-        live.idle_reservation = lease.and_then(|lease| state.idle_beside(lease, reading.now));
+        live.idle_reservation = lease.and_then(|lease| state.idle_beside(lease, Timestamp(view.as_of_ms)));
         view.notice = notice::attach(state, live.clone()).notice;
     }
     view.warnings = warnings(state, volume, &view);
