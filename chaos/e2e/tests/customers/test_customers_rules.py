@@ -151,7 +151,7 @@ def test_a_workspace_reports_an_idle_commitment_and_its_coming_stop(shop, buyer)
     set_tariff(shop, "gpus.h100 = 720")
     buyer.ok("workspace", "create", "dev", "1xh100", "--plan", "on-demand", "--yes")
     (shown,) = wait(
-        lambda: [one for one in buyer.customer.ok("GET", "/v1/workspaces")["volumes"] if "notice" in one], "a notice"
+        lambda: [one for one in buyer.customer.ok("GET", "/v1/workspaces")["workspaces"] if "notice" in one], "a notice"
     )
     assert shown["notice"]["stop_ms"] - shown["as_of_ms"] < 300_000, "59 dollars at 12 a minute"
     assert shown["lease"]["idle_reservation"] == commitment
