@@ -3,7 +3,7 @@
 
 # shellcheck source=chaos/e2e/lib/release.sh
 source chaos/e2e/lib/release.sh
-need_apt iproute2 nftables runc slirp4netns
+need_apt iproute2 nftables runc skopeo slirp4netns umoci
 need_venv api pytest==9.2.0
 
 # It must read this toolchain's rustdoc JSON. Unoptimised, it builds several times faster.
