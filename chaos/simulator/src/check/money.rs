@@ -483,6 +483,8 @@ impl Money {
         let owed_ms = match run.disturbed_ms.filter(|_| run.faulted || has_limit) {
             // A fault may make the rest free, or let the workload outrun its limit. The time before it is owed.
             Some(disturbed_ms) => {
+                // Only a rank's report bills the time after a stop, and the fault may have lost that report.
+                let disturbed_ms = disturbed_ms.min(run.stopped_ms.unwrap_or(u64::MAX));
                 let undisturbed_ms = disturbed_ms.saturating_sub(run.activated_ms.unwrap_or(u64::MAX));
                 ran_ms.min(undisturbed_ms.saturating_sub(DETECTION_DELAY_MS))
             }
