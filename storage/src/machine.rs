@@ -10,6 +10,7 @@ pub mod calendar;
 mod check;
 mod checkpoints;
 mod claim;
+mod clock;
 mod commitment;
 mod cpu_only;
 mod customer;

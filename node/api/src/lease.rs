@@ -378,7 +378,7 @@ pub fn view(state: &Machine, lease: &Lease, now: Timestamp) -> LeaseView {
         exit_code: lease.exit_code,
         requested_ms: lease.requested_at.0,
         duration_ms: lease.duration.0,
-        expires_ms: lease.expires.map(|at| at.0),
+        expires_ms: state.expiry(lease, now).map(|at| at.0),
         start_by_ms: state.start_by(lease).map(|at| at.0),
         devices_min: requested.request.devices_min,
         devices_max: Some(state.most_devices(lease)).filter(|most| *most > requested.request.devices_min),

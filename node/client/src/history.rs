@@ -99,9 +99,10 @@ fn lease_sentence(event: &Event, node_name: NodeName<'_>, currency: &str) -> Opt
             None => format!("ended: {}", end_sentence(*reason)),
         },
         Event::LeaseResized { devices: max, .. } => format!("maximum size set to {}", devices(*max as usize)),
-        Event::LeaseRenewed { duration, .. } => {
-            format!("renewed: duration is now {duration} from the first start")
-        }
+        Event::LeaseRenewed { duration, expires, .. } => match expires {
+            Some(expires) => format!("renewed until {expires}, for {duration} in total"),
+            None => format!("renewed for {duration} in total"),
+        },
         Event::LeaseCharged(line) => {
             let charged = Span(line.until.since(line.from).0.saturating_sub(line.unpaid.0));
             let what = meter_suffix(line.meter.as_str());

@@ -31,7 +31,7 @@ pub(crate) fn place(
     planned: &[&Allocation],
     now: Timestamp,
 ) -> Result<Allocation, Reason> {
-    let (from, until) = (now, lease.lasts_until(now));
+    let (from, until) = (now, state.lasts_until(lease, now));
     search(state, &lease.requested.tenant, demand, planned, Window { from, until }).found
 }
 

@@ -118,15 +118,21 @@ pub fn lease(state: &State, lease: &Lease) -> Explanation {
         .filter(|reason| matches!(reason, Reason::Billing(_) | Reason::Unfit { .. }))
         .or(blocker);
     if demand.request.is_cpu_only() {
-        return explain_cpu_only(state, &lease.requested.tenant, &demand, blocker, lease.lasts_until(now));
+        return explain_cpu_only(
+            state,
+            &lease.requested.tenant,
+            &demand,
+            blocker,
+            state.lasts_until(lease, now),
+        );
     }
     let index_in = |queue: &[&Arc<Lease>]| queue.iter().position(|waiting| waiting.id() == lease.id());
     let mut ahead = queue::head(state, PLANNED_MAX, |head| index_in(head).is_some());
     ahead.truncate(index_in(&ahead).unwrap_or(usize::MAX));
     let position = QueuePosition {
         ahead,
-        length: lease.duration,
-        until: lease.lasts_until(now),
+        length: state.time_needed(lease),
+        until: state.lasts_until(lease, now),
     };
     explain(state, &demand, (lease.precedence(), blocker), claim, &position)
 }

@@ -88,7 +88,7 @@ fn simulate(state: &State, now: Timestamp, queue: &[&Arc<Lease>]) -> Forecast {
             continue;
         }
         let Some((ended, allocations)) = earliest_fit(&view, &ends, &demand) else {
-            let until = now.plus(lease.duration);
+            let until = now.plus(state.time_needed(lease));
             let window = Window { from: now, until };
             let later = (position == 0).then(|| calendar::later_start(state, &demand, window, now, end));
             starts.extend(later.flatten().map(|from| (lease.id(), from)));
@@ -99,7 +99,7 @@ fn simulate(state: &State, now: Timestamp, queue: &[&Arc<Lease>]) -> Forecast {
         ends.drain(..ended);
         view.grant(demand.lease, demand.milli, &allocations);
         limits.granted(state, lease, &allocations);
-        let release = (from.plus(lease.duration), lease.id());
+        let release = (from.plus(state.time_needed(lease)), lease.id());
         if end(lease, now) < NEVER {
             ends.insert(ends.partition_point(|end| *end < release), release);
         }
@@ -108,6 +108,10 @@ fn simulate(state: &State, now: Timestamp, queue: &[&Arc<Lease>]) -> Forecast {
     for lease in queue {
         if let Some(((until, _), start)) = state.failover_wait(lease, now).zip(starts.get_mut(&lease.id())) {
             *start = until.max(*start);
+        }
+        let expiry = starts.get(&lease.id()).and_then(|start| state.expiry(lease, *start));
+        if expiry.is_some_and(|expiry| Some(&expiry) <= starts.get(&lease.id())) {
+            starts.remove(&lease.id());
         }
     }
     Forecast {

@@ -410,7 +410,7 @@ impl Scheduler {
         let mut view = ClusterView::of(state);
         let window = Window {
             from: stamp,
-            until: lease.lasts_until(stamp),
+            until: state.lasts_until(lease, stamp),
         };
         calendar::mark_reserved(&mut view, state, window, stamp);
         add_in_flight(&mut view, state, &self.placing);

@@ -36,14 +36,15 @@ impl BackfillHold {
         now.plus(lease.duration) <= self.from
     }
 
-    /// As [`Self::can_backfill`], but a non-spot service instance is renewed, so it lasts as long as its service.
+    /// As [`Self::can_backfill`], but a requeued job needs only the rest of its duration, and a non-spot service instance
+    /// is renewed, so it lasts as long as its service.
     pub(crate) fn admits(&self, state: &State, lease: &Lease, now: Timestamp) -> bool {
         match state
             .as_instance(lease)
             .filter(|_| lease.precedence().plan != Plan::Spot)
         {
             Some((service, _)) => service.settings.until_ms.is_some_and(|until| until <= self.from.0),
-            None => self.can_backfill(lease, now),
+            None => now.plus(state.time_needed(lease)) <= self.from,
         }
     }
 }

@@ -108,7 +108,7 @@ impl State {
     pub fn may_join(&self, lease: &Lease, reserved: &ReservationRecord, now: Timestamp) -> bool {
         lease.requested.tenant == reserved.made.tenant
             && lease.end_reason().is_none()
-            && self.may_host(reserved, self.request_of(lease), (now, lease.lasts_until(now)))
+            && self.may_host(reserved, self.request_of(lease), (now, self.lasts_until(lease, now)))
     }
 
     fn request_of<'a>(&'a self, lease: &'a Lease) -> Request<'a> {

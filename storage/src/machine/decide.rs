@@ -14,6 +14,7 @@ mod auto_top_up;
 mod billing;
 mod check;
 mod checkpoint;
+mod clock;
 mod cluster;
 mod commitment;
 mod customer;

@@ -300,7 +300,8 @@ impl State {
     #[must_use]
     pub fn due(&self, now: Timestamp) -> Vec<DueLease> {
         let due = |lease: &Arc<Lease>, (at, reason): (Timestamp, EndReason)| {
-            (at <= now).then_some(DueLease {
+            let is_paused = || reason == EndReason::Expired && self.outlasts_expiry(lease);
+            (at <= now && !is_paused()).then_some(DueLease {
                 lease: lease.id(),
                 reason,
                 renewal: lease.renewal,

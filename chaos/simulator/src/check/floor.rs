@@ -132,7 +132,10 @@ impl Floor {
             Event::FieldsSet(set) => lease.tariff = set.fields.tariff.unwrap_or(lease.tariff),
             Event::LeaseActivated { expires, .. } => lease.expires_ms = expires.0,
             Event::LeaseRenewed { duration, expires, .. } => {
-                lease.renewals.push((lease.duration_ms, self.tariff));
+                // A job that leaves the queue gets a later expiry, but no more time.
+                lease
+                    .renewals
+                    .extend((duration.0 > lease.duration_ms).then_some((lease.duration_ms, self.tariff)));
                 (lease.duration_ms, lease.expires_ms) = (duration.0, expires.map_or(0, |expires| expires.0));
             }
             _ => {}

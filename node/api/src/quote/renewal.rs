@@ -49,7 +49,9 @@ pub(crate) async fn quote(
     }
     let (tenant, mut order) = (&lease.requested.tenant, order_for(&state, lease, more));
     if state.is_guest(lease.id()) {
-        let added_from = lease.expires.unwrap_or(reading.now.plus(lease.duration));
+        let added_from = state
+            .expiry(lease, reading.now)
+            .unwrap_or(reading.now.plus(lease.duration));
         price_beyond_commitment(&state, &mut order, added_from);
     }
     // The minimum charge and the grace period are billed once for each lease.

@@ -116,7 +116,7 @@ pub struct LeaseOrder {
     /// `pack` or `zones`.
     #[serde(default = "default_spread")]
     pub spread: Spread,
-    /// Lease duration, counted from its first start.
+    /// Lease duration, counted from its first start, without the time for which a job is back in the queue.
     pub duration_ms: u64,
     /// Start deadline in Unix milliseconds. A lease that misses it ends at no cost.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -333,9 +333,9 @@ pub struct LeaseView {
     pub exit_code: Option<i32>,
     /// When it was requested.
     pub requested_ms: u64,
-    /// Duration, counted from the first start.
+    /// Duration, counted from the first start, without the time for which a job is back in the queue.
     pub duration_ms: u64,
-    /// Expiry time; absent before its first start.
+    /// Expiry time; absent before its first start. For a job that is back in the queue, the time if it resumed now.
     pub expires_ms: Option<u64>,
     /// Start deadline; absent once it has started.
     #[serde(default, skip_serializing_if = "Option::is_none")]

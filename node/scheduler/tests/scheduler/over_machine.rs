@@ -20,6 +20,7 @@ use holdfast_scheduler::{Scheduler, explain};
 use holdfast_storage::machine::{LEVEL_MAX, Machine, Precedence, State};
 
 mod backlog;
+mod clock;
 mod commitments;
 mod constraints;
 mod cpu_only;

@@ -73,7 +73,7 @@ impl State {
     pub(in crate::machine) fn begun_repricing(&self, lease: &Lease, now: Timestamp) -> Option<(usize, Timestamp)> {
         let starts = self.repricings(lease).iter().enumerate();
         starts
-            .filter_map(|(position, change)| Some((position, change.start(lease.duration, lease.expires)?)))
+            .filter_map(|(position, change)| Some((position, change.start(lease.duration, self.expiry(lease, now))?)))
             .rfind(|(_, start)| *start <= now)
     }
 
@@ -105,9 +105,10 @@ impl State {
     #[must_use]
     pub fn next_rate(&self, lease: &Lease) -> Option<(Timestamp, u64)> {
         let placement = lease.placement.as_ref().filter(|_| lease.end_reason().is_none())?;
+        let expires = self.expiry(lease, self.applied.stamp);
         self.repricings(lease).iter().find_map(|change| {
             let rate = self.rate_under(lease, change.tariff()).ok()?;
-            (rate != placement.micros_per_hour).then_some((change.start(lease.duration, lease.expires)?, rate))
+            (rate != placement.micros_per_hour).then_some((change.start(lease.duration, expires)?, rate))
         })
     }
 }

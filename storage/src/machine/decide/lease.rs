@@ -441,7 +441,11 @@ pub(super) fn extend(draft: &mut Draft, id: LeaseId, more: Span) -> Result<(), R
     if draft.state().lease_fields(id).unbilled == Some(true) {
         return Err(wrong_state(&lease, "an unbilled lease cannot be renewed"));
     }
-    if lease.expires.is_some_and(|expires| expires <= draft.at()) {
+    if draft
+        .state()
+        .expiry(&lease, draft.at())
+        .is_some_and(|expires| expires <= draft.at())
+    {
         // The supervisors already stopped the workload at the expiry time.
         return Err(wrong_state(&lease, "its time was up before this renewal"));
     }
@@ -495,10 +499,13 @@ fn end_when_due(draft: &mut Draft, id: LeaseId, reason: EndReason, renewal: u64)
             present: lease.renewal,
         });
     }
+    if reason == EndReason::Expired && super::clock::release_at_expiry(draft, &lease) {
+        return Ok(());
+    }
     let due = match reason {
         EndReason::Capped => draft.state().capped_at(&lease),
         EndReason::NotStarted => draft.state().start_by(&lease),
-        _ => lease.expires,
+        _ => draft.state().expiry(&lease, draft.at()),
     };
     let Some(due) = due else {
         let needed = match reason {

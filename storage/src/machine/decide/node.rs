@@ -330,13 +330,8 @@ fn mark_returned(
     });
     keep_announced_downtime(draft, &node_state);
     for lease in draft.state().leases_on(node) {
-        if draft
-            .state()
-            .leases
-            .get(&lease)
-            .is_some_and(|lease| can_thaw(draft, lease))
-        {
-            draft.emit(Event::LeaseThawed { lease, node });
+        if let Some(found) = draft.lease(lease).ok().filter(|found| can_thaw(draft, found)) {
+            super::clock::resume(draft, &found, Event::LeaseThawed { lease, node });
             super::failover::clear_standby(draft, lease);
             super::attempt::activate_thawed(draft, lease);
         }

@@ -81,14 +81,15 @@ fn commit(draft: &mut Draft, id: LeaseId, epoch: Epoch, allocations: &[Allocatio
         era: draft.state().cluster.era,
         index: draft.index(),
     };
-    draft.emit(Event::PlacementCommitted {
+    let committed = Event::PlacementCommitted {
         lease: id,
         epoch,
         token,
         allocations: allocations.to_vec(),
         micros_per_hour,
         restore,
-    });
+    };
+    super::clock::resume(draft, &lease, committed);
     roll_back(draft, id);
     if let Some(first) = allocations.first() {
         assign_master_port(draft, id, first.node);
@@ -168,7 +169,7 @@ fn available_resources(draft: &Draft, lease: &Lease, node: &Node) -> FreeResourc
     let (state, now, id) = (draft.state(), draft.at(), lease.id());
     let window = Window {
         from: now,
-        until: lease.lasts_until(now),
+        until: state.lasts_until(lease, now),
     };
     if lease.requested.request.is_cpu_only() {
         return state.cpu_left(node, &lease.requested.tenant, id, window);
@@ -193,7 +194,7 @@ fn check_reservations(draft: &Draft, lease: &Lease, allocations: &[Allocation]) 
     if state.reservations.is_empty() {
         return Ok(());
     }
-    let ends = lease.lasts_until(now);
+    let ends = state.lasts_until(lease, now);
     match state.reserved_from(allocations, now).filter(|from| ends > *from) {
         Some(from) => Err(conflict(
             lease,

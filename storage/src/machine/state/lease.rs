@@ -68,6 +68,11 @@ impl Lease {
         is_placed && self.placement.as_ref().is_some_and(|placement| !placement.given_up)
     }
 
+    /// As [`Self::keeps_placement`], and also while it is queued with a placement that waits for a lost node.
+    pub(in crate::machine) fn holds_placement(&self) -> bool {
+        self.end_reason().is_none() && self.placement.as_ref().is_some_and(|placement| !placement.given_up)
+    }
+
     /// Whether the workload still depends on `node`. A rank that has exited successfully does not count.
     #[must_use]
     pub fn awaits(&self, node: NodeId) -> bool {
