@@ -39,6 +39,7 @@ use crate::ssh::SshKey;
 use crate::stall::{QuietRanks, Stall};
 use crate::subscription::SubscriptionKey;
 use crate::time::{Span, Timestamp};
+use crate::topology::Topology;
 use crate::version;
 use crate::volume::{Mount, Volume, VolumeName, VolumeStatus};
 use crate::webhook::RetiredSecret;
@@ -314,6 +315,10 @@ fields! {
     auto_top_up: Box<AutoTopUp> = version::RELEASE_0_4;
     /// Lease: its share of the hourly rate of the commitment that it last left.
     guest_micros_per_hour: u64 = version::RELEASE_0_4;
+    /// Cluster: the levels of its network.
+    topology: Box<Topology> = version::RELEASE_0_4;
+    /// Lease: all its nodes are in one domain of this network level.
+    within: Name = version::RELEASE_0_4;
 }
 
 impl Fields {
@@ -356,7 +361,9 @@ impl Fields {
         let deaths = self.host.iter().flat_map(|host| &host.died_handling);
         let paths = self.host.iter().flat_map(|host| &host.blocked_paths);
         let imex = self.host.iter().flat_map(|host| host.imex_channels);
+        let nvlink = self.host.iter().flat_map(|host| &host.nvlink_domain);
         versions
+            .chain(nvlink.map(|_| version::RELEASE_0_4))
             .chain(imex.map(|_| version::RELEASE_0_4))
             .chain(paths.map(|_| version::RELEASE_0_4))
             .chain(self.mail.iter().map(|mail| mail.topic.version()))

@@ -61,6 +61,10 @@ pub struct HostReport {
     /// The nodes with which it cannot exchange a gang's traffic; from cluster version [`crate::version::RELEASE_0_4`].
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub blocked_paths: Vec<crate::port::BlockedPath>,
+    /// The multi-node NVLink domain of its GPUs, as cluster UUID and clique ID; from cluster version
+    /// [`crate::version::RELEASE_0_4`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub nvlink_domain: Option<String>,
 }
 
 /// The most leases in [`HostReport::died_handling`].

@@ -70,6 +70,7 @@ pub mod telemetry;
 pub mod tenant;
 pub mod time;
 pub mod topic;
+pub mod topology;
 pub mod version;
 pub mod volume;
 pub mod webhook;

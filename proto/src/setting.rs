@@ -17,6 +17,7 @@ use crate::link::Template;
 use crate::node_lease::NodeLeaseAction;
 use crate::tenant::AccessToken;
 use crate::time::Span;
+use crate::topology::Topology;
 use crate::volume::{VolumeAction, VolumeName};
 
 /// Largest secret. It must fit in one environment variable, which Linux limits to 128 KiB.
@@ -121,6 +122,8 @@ pub enum Setting {
     },
     /// The leader records each rank's standby node, which it moves to if this placement fails over.
     Standby(LeaseId, Epoch, Vec<NodeId>),
+    /// Replaces the levels of the network.
+    Topology(Box<Topology>),
 }
 
 archive_as_json!(Setting, json_archive::exact);

@@ -45,6 +45,7 @@ pub mod state;
 pub mod subscribed;
 pub mod tenancy;
 mod token;
+mod topology;
 pub mod view;
 pub mod volume;
 mod voters;

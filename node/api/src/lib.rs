@@ -101,6 +101,7 @@ mod telemetry;
 mod template;
 pub mod tenant;
 pub mod token;
+mod topology;
 mod unauthenticated;
 mod upload;
 mod volume;

@@ -287,6 +287,8 @@ fn job_routes() -> Vec<Route> {
         route::<secret::__path_remove, _, _>(AuthPolicy::Leases, secret::remove),
         route::<crate::link::__path_list, _, _>(AuthPolicy::Reads, crate::link::list),
         route::<crate::link::__path_ticket, _, _>(AuthPolicy::Leases, crate::link::ticket),
+        route::<crate::topology::__path_show, _, _>(AuthPolicy::Reads, crate::topology::show),
+        route::<crate::topology::__path_set, _, _>(AuthPolicy::Operator, crate::topology::set),
         route::<crate::template::__path_list, _, _>(AuthPolicy::Reads, crate::template::list),
         route::<crate::template::__path_show, _, _>(AuthPolicy::Reads, crate::template::show),
         route::<crate::template::__path_set, _, _>(AuthPolicy::Operator, crate::template::set),

@@ -112,6 +112,8 @@ pub mod tenant;
 pub mod terminal;
 pub mod token;
 mod top;
+#[doc(hidden)]
+pub mod topology;
 mod upload;
 mod verb;
 #[doc(hidden)]
@@ -282,6 +284,7 @@ async fn dispatch_client(
         Command::Gpus => node::gpus(client, console).await?,
         Command::Cordon(args) => node::cordon(args, client, console).await?,
         Command::Uncordon(args) => node::uncordon(args, client, console).await?,
+        Command::Topology(command) => topology::run(command, client, console).await?,
         Command::Node(command) => node::node(command, client, console).await?,
         Command::Plan(args) => plan::plan(args, client, console).await?,
         Command::ListQueue(args) => queue::list(args, client, console).await?,

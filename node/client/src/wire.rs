@@ -56,6 +56,8 @@ pub mod support;
 pub mod task;
 pub mod telemetry;
 pub mod token;
+#[doc(hidden)]
+pub mod topology;
 pub mod webhook;
 #[doc(hidden)]
 pub mod workspace;

@@ -37,6 +37,7 @@ pub fn report(labels: Vec<Label>, shared: &Shared) {
             report.died_handling.retain(|_| supports(version::RELEASE_0_4));
             report.blocked_paths.retain(|_| supports(version::RELEASE_0_4));
             report.imex_channels.take_if(|_| !supports(version::RELEASE_0_4));
+            report.nvlink_domain.take_if(|_| !supports(version::RELEASE_0_4));
             for gpu in &mut report.gpus {
                 (gpu.minor, gpu.mig_instance) = (None, None);
             }

@@ -24,8 +24,10 @@ const CAUSE_BYTES_MAX: usize = holdfast_proto::limits::TEXT_BYTES_MAX / 2;
 pub(crate) struct Demand<'a> {
     pub(crate) base: BaseDemand<'a>,
     pub(crate) fields: &'a Fields,
-    /// With RDMA, the nodes of each fabric. All ranks must be on one fabric.
-    pub(crate) fabrics: Option<Vec<Vec<NodeId>>>,
+    /// The nodes of each RDMA fabric or network domain, if all ranks must be in one.
+    pub(crate) groups: Option<Vec<Vec<NodeId>>>,
+    /// Set if the operator has described the network.
+    pub(crate) network: Option<Network<'a>>,
     /// Nodes that cannot run the lease, each with the reason.
     pub(crate) unfit: BTreeMap<NodeId, String>,
     /// Whether all devices must be on one node.
@@ -44,9 +46,34 @@ impl std::fmt::Debug for LeaseContext<'_> {
     }
 }
 
+/// A state that has network levels.
+#[derive(Clone, Copy)]
+pub(crate) struct Network<'a>(pub(crate) &'a State);
+
+impl<'a> Network<'a> {
+    pub(crate) fn of(state: &'a State) -> Option<Self> {
+        (!state.levels().is_empty()).then_some(Self(state))
+    }
+}
+
+impl std::fmt::Debug for Network<'_> {
+    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        self.0.levels().fmt(out)
+    }
+}
+
 impl<'a> Demand<'a> {
-    pub(crate) fn new(state: &State, base: BaseDemand<'a>, tenant: &TenantId, fields: &'a Fields) -> Self {
-        let fabrics = (fields.rdma == Some(true)).then(|| state.fabrics());
+    pub(crate) fn new(state: &'a State, base: BaseDemand<'a>, tenant: &TenantId, fields: &'a Fields) -> Self {
+        let mut groups = (fields.rdma == Some(true)).then(|| state.fabrics());
+        if let Some(level) = &fields.within {
+            let wider = groups.unwrap_or_else(|| vec![state.nodes.keys().copied().collect()]);
+            groups = Some(
+                wider
+                    .into_iter()
+                    .flat_map(|nodes| state.by_domain(nodes, level))
+                    .collect(),
+            );
+        }
         let needs = HostNeeds {
             tenant,
             request: base.request,
@@ -59,7 +86,8 @@ impl<'a> Demand<'a> {
             single_node: base.request.single_node || state.keeps_to_one_node(needs),
             base,
             fields,
-            fabrics,
+            groups,
+            network: Network::of(state),
             unfit,
             context: None,
         }
@@ -167,7 +195,8 @@ impl<'a> From<BaseDemand<'a>> for Demand<'a> {
             single_node: base.request.single_node,
             base,
             fields,
-            fabrics: None,
+            groups: None,
+            network: None,
             unfit: BTreeMap::new(),
             context: None,
         }

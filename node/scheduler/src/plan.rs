@@ -6,14 +6,16 @@
 //! 2. For a spread gang, as many zones as possible.
 //! 3. The tenant's preferred zones and models.
 //! 4. Models in the request's order, or by price.
-//! 5. Nodes that are not voters.
-//! 6. The packer's cheapest single node, or else the fewest nodes, in one zone.
+//! 5. The smallest domain of the network, which the `topology` module finds.
+//! 6. Nodes that are not voters.
+//! 7. The packer's cheapest single node, or else the fewest nodes, in one zone.
 //!
 //! The `locality` module then moves ranks to their data, and `connected` avoids nodes that cannot reach each other.
 
 mod connected;
 pub(crate) mod locality;
 pub(crate) mod spread;
+mod topology;
 
 use std::borrow::Cow;
 use std::cmp::Reverse;
@@ -28,7 +30,7 @@ use holdfast_proto::placement::Allocation;
 use crate::cluster_view::{Availability, ClusterView, DeviceView, NodeView};
 pub use crate::demand::BaseDemand;
 use crate::demand::Demand;
-use crate::fit::{is_accepted, model_sets, narrowed, offer, within};
+use crate::fit::{is_accepted, model_sets, narrowed, offer};
 use crate::gang::{GangSpec, Offer, distribute_evenly};
 use crate::pack::WHOLE;
 use crate::pack::mix::Mix;
@@ -47,7 +49,8 @@ pub fn plan(view: &ClusterView, demand: &BaseDemand<'_>) -> Result<Vec<Allocatio
 
 /// Finds a complete placement: on the cheapest single node if one fits, or else across several.
 pub(crate) fn find(view: &ClusterView, packing: Option<&mut Packing>, demand: &Demand<'_>) -> Option<Vec<Allocation>> {
-    connected::repair(view, demand, find_preferred(view, packing, demand)?)
+    let plan = connected::repair(view, demand, find_preferred(view, packing, demand)?)?;
+    Some(topology::number_ranks(demand, plan))
 }
 
 fn find_preferred(view: &ClusterView, packing: Option<&mut Packing>, demand: &Demand<'_>) -> Option<Vec<Allocation>> {
@@ -88,25 +91,20 @@ pub(crate) fn find_safest(
 }
 
 fn find_any(view: &ClusterView, packing: Option<&mut Packing>, demand: &Demand<'_>) -> Option<Vec<Allocation>> {
-    if let Some(fabrics) = &demand.fabrics {
-        let plans = fabrics
-            .iter()
-            .filter_map(|nodes| search(&narrowed(&within(view, nodes), demand), None, demand));
-        return plans.min_by_key(|plan| {
-            let avoided = plan.iter().any(|member| demand.failed_on.contains(&member.node));
-            (
-                avoided,
-                Reverse(plan.iter().map(|member| member.devices.len()).sum::<usize>()),
-                Reverse(locality::survivors(demand, plan)),
-                plan.len(),
-            )
-        });
-    }
-    match demand.only {
-        None if demand.unfit.is_empty() => search(view, packing, demand),
-        // The packer does not support device constraints or excluded nodes.
-        _ => search(&narrowed(view, demand), None, demand),
-    }
+    // The packer does not support device constraints or excluded nodes.
+    let packing = packing.filter(|_| demand.only.is_none() && demand.unfit.is_empty());
+    let view = narrowed(view, demand);
+    let (view, plan) = match &demand.groups {
+        Some(groups) => {
+            let (group, plan) = topology::best_group(&view, demand, groups)?;
+            (Cow::Owned(group), plan)
+        }
+        None => {
+            let plan = search(&view, packing, demand)?;
+            (view, plan)
+        }
+    };
+    Some(topology::tighten(&view, demand, plan))
 }
 
 /// Each rank's node and device count.

@@ -399,14 +399,20 @@ fn missing_nodes(view: &ClusterView, demand: &Demand<'_>) -> Option<Reason> {
 }
 
 fn diagnose_feasible_nodes(view: &ClusterView, demand: &Demand<'_>) -> Reason {
-    let Some(fabrics) = &demand.fabrics else {
+    let Some(groups) = &demand.groups else {
         return diagnose_capacity(view, demand);
     };
-    let largest = fabrics
+    let largest = groups
         .iter()
         .map(|nodes| within(view, nodes))
-        .max_by_key(|fabric| max_fit_ever(fabric, demand));
-    Reason::Fabric(largest.map(|fabric| Box::new(diagnose_capacity(&fabric, demand))))
+        .max_by_key(|group| (max_fit_ever(group, demand), max_fit_now(group, demand)));
+    match (
+        largest.map(|group| diagnose_capacity(&group, demand)),
+        &demand.fields.within,
+    ) {
+        (Some(reason), Some(level)) => Reason::everywhere(format!("in the largest {level}, {reason}")),
+        (reason, _) => Reason::Fabric(reason.map(Box::new)),
+    }
 }
 
 /// Explains why `eligible`, the narrowed view of `full_view`, has no GPU of a requested model.

@@ -16,7 +16,7 @@ use holdfast_storage::machine::State;
 use holdfast_storage::machine::state::{Lease, Member, Placement};
 
 use crate::cluster_view::ClusterView;
-use crate::demand::{BaseDemand, Demand};
+use crate::demand::{BaseDemand, Demand, Network};
 use crate::limits::Limits;
 use crate::reason::{Reason, diagnose};
 
@@ -60,12 +60,12 @@ pub(crate) const NO_LEASE: LeaseId = LeaseId {
 
 /// Builds the demand of a request that is not yet a lease.
 pub(crate) fn of_new<'a>(
-    state: &State,
+    state: &'a State,
     (request, conditions): (&'a ResourceRequest, &'a [Condition]),
     plan: Plan,
 ) -> Demand<'a> {
     let (models, alike) = models(state, (request, conditions), plan, state.cluster.tariff);
-    Demand::from(BaseDemand {
+    let base = BaseDemand {
         lease: NO_LEASE,
         request,
         models,
@@ -76,7 +76,11 @@ pub(crate) fn of_new<'a>(
         prefer: preferred(conditions),
         only: only(conditions),
         labels: labels(conditions),
-    })
+    };
+    Demand {
+        network: Network::of(state),
+        ..base.into()
+    }
 }
 
 /// Builds a lease's demand within its tenant's limits, or returns why it may not be placed yet.

@@ -93,7 +93,7 @@ fn fabric(gpus: &Gpus<'_>) -> Option<Check> {
         return Some(Check::error("fabric", problems, fix));
     }
     let ready = describe(gpus, |discovered| {
-        matches!(discovered.fabric, Fabric::Ready | Fabric::MultiNode).then(|| "registered".to_owned())
+        matches!(discovered.fabric, Fabric::Ready | Fabric::MultiNode(_)).then(|| "registered".to_owned())
     });
     Some(Check::ok("fabric", ready?))
 }

@@ -238,6 +238,7 @@ fn setting_version(setting: &Setting) -> Option<u32> {
             Some(crate::version::RESILIENCE)
         }
         Setting::Gate(_) => Some(crate::version::ARRAYS),
+        Setting::Topology(_) => Some(crate::version::RELEASE_0_4),
         Setting::Customer(action)
             if matches!(
                 **action,

@@ -80,16 +80,19 @@ impl State {
             .map(|reserved| reserved.made.reservation)
     }
 
-    /// Whether a reservation can split `devices` GPUs over the number of nodes that a request asks for.
+    /// Whether a reservation has `devices` GPUs on the number of nodes, and in the network level, that a request asks for.
     #[must_use]
     pub fn spans_nodes(&self, reservation: ReservationId, devices: u32, fields: &Fields) -> bool {
         let nodes = fields.nodes.filter(|_| self.cluster.level >= RELEASE_0_4);
-        nodes
-            .zip(self.reservations.get(&reservation))
-            .is_none_or(|(nodes, reserved)| {
-                let (parts, each) = (reserved.made.allocations.iter(), devices / nodes.max(1));
-                parts.filter(|part| part.devices.len() >= each as usize).count() >= nodes as usize
-            })
+        self.reservations.get(&reservation).is_none_or(|reserved| {
+            let parts = &reserved.made.allocations;
+            let splits = |nodes: u32| {
+                let each = devices / nodes.max(1);
+                parts.iter().filter(|part| part.devices.len() >= each as usize).count() >= nodes as usize
+            };
+            let is_close = |level| self.most_within(parts, level) >= devices as usize;
+            nodes.is_none_or(splits) && fields.within.as_ref().is_none_or(is_close)
+        })
     }
 
     /// Like [`Self::commitment_for`], for a lease that waits, or for the next task of an array.

@@ -56,6 +56,7 @@ mod suspension;
 mod tariff;
 mod tenant;
 mod token;
+mod topology;
 mod transfer;
 mod validate;
 mod volume;

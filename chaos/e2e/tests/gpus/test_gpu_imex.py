@@ -45,6 +45,8 @@ def test_no_two_gangs_share_a_channel(image_archive):
         image, off = ["--image", image_archive], ["mnnvl=0"] * 2
 
         await_channels(cluster, 0, 0)
+        cluster.ok("topology", "set", "nvlink")
+        assert list(cluster.json("topology", "show")["domains"].values()) == [{"nvlink": f"{1:032x}.0"}] * 2
         lease, found = gang(blue, *image)
         assert found == off
         end(cluster, lease)

@@ -152,6 +152,7 @@ fn sample_request(method: &str, path: &str, lease: LeaseId, lease_to_delete: Lea
             "label": "n2", "zone": "a", "role": "replica",
             "address": { "host": "10.0.0.2", "main_port": 1, "lease_port": 2, "bulk_port": 3 } }),
         ),
+        ("put", "/v1/topology") => Some(json!({ "levels": ["leaf"], "nodes": { "n1": { "leaf": "s1" } } })),
         ("put", "/v1/templates/{name}") => Some(json!({ "port": 80, "command": "serve" })),
         ("post", "/v1/ssh-keys") => {
             Some(json!({ "public_key": KeyPair::from_seed(&[1; 32]).public(), "name": "gone" }))

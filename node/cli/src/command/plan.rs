@@ -3,6 +3,7 @@
 use clap::Args;
 use holdfast_base::duration;
 use holdfast_client::Client;
+use holdfast_client::wire::options::{LeaseOptions, LeaseRequest};
 use holdfast_client::wire::preview::Preview;
 use holdfast_proto::id::Name;
 use holdfast_proto::time::Span;
@@ -44,12 +45,16 @@ pub struct PlanArgs {
 /// Fails if the cluster is unreachable or the lease can never be placed.
 pub async fn plan(args: PlanArgs, client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {
     args.shape.place.optional_models().warn(client, console).await;
-    let fp64 = args.shape.place.fp64;
+    let (fp64, mut options) = (args.shape.place.fp64, LeaseOptions::default());
+    args.shape.apply(&mut options);
     let mut request = args.shape.order(args.length.0, vec!["true".to_owned()])?;
     super::resource::rank_by_fp64(&mut request, fp64, client).await?;
     request.plan = args.plan.into();
     let preview: Preview = client
-        .query("/v1/previews", &args.plan_choice.body(&request))
+        .query(
+            "/v1/previews",
+            &args.plan_choice.body(&LeaseRequest::new(request, options)),
+        )
         .await?
         .body;
     console.show(&preview, |console, preview| format_preview(console, preview))

@@ -1,7 +1,7 @@
 //! The commands that take `--stale` and `--at`.
 
 use super::checkpoint::CheckpointCommand;
-use super::{Command, image, price, secret, tariff, tenant, token, volume, webhook, workspace};
+use super::{Command, image, price, secret, tariff, tenant, token, topology, volume, webhook, workspace};
 
 /// Whether a command only reads cluster state, and so can use a stale or historical view.
 pub(super) fn reads(command: &Command) -> bool {
@@ -16,6 +16,7 @@ pub(super) fn reads(command: &Command) -> bool {
         Command::Fleet(command) => command.is_read(),
         Command::Workspace(workspace::WorkspaceCommand::Shared(verb)) => verb.is_read(),
         Command::Volume(volume::VolumeCommand::Shared(verb)) => verb.is_read(),
+        Command::Topology(command) => matches!(command, topology::TopologyCommand::Show),
         Command::Template(command) => command.is_read(),
         Command::Image(command) => matches!(command, image::ImageCommand::List),
         Command::Price(command) => matches!(command, price::PriceCommand::List),

@@ -2,6 +2,7 @@
 
 use clap::{Arg, Args};
 use holdfast_client::wire::lease::{LeaseOrder, NODE_SHARE, PRIORITY_DEFAULT};
+use holdfast_client::wire::options::LeaseOptions;
 use holdfast_model::work_class::WorkClass;
 use holdfast_proto::catalog;
 use holdfast_proto::condition::WEIGHT_MAX;
@@ -86,6 +87,9 @@ pub struct ShapeArgs {
     /// Place all nodes on one InfiniBand or RoCE fabric, and point NCCL at it.
     #[arg(long)]
     pub rdma: bool,
+    /// Require all nodes to be in one domain of this network level, such as leaf (see `holdfast topology show`).
+    #[arg(long, value_name = "LEVEL")]
+    pub within: Option<Name>,
     /// Scheduling priority; higher goes first, and preempts lower if the operator enables it.
     #[arg(long, default_value_t = PRIORITY_DEFAULT)]
     pub priority: u8,
@@ -163,6 +167,11 @@ impl PlaceArgs {
 }
 
 impl ShapeArgs {
+    /// Sets the options that an order has no field for.
+    pub(super) fn apply(&self, options: &mut LeaseOptions) {
+        options.within.clone_from(&self.within);
+    }
+
     /// Builds a lease request that runs `command` for `length_ms`.
     ///
     /// # Errors

@@ -10,7 +10,7 @@ use super::{
     PassthroughArgs, account, audit, bill, checkpoint, cluster, context, copy, doctor, email, event, exec, experts,
     failover, finetune, fit, fleet, image, lease, leases, log, login, member, node, open, plan, port, price, queue,
     quote, recipe, release, report, rerun, reserve, run, secret, services, show, sign_up, ssh, storage, storefront,
-    subscribe, tariff, tco, template, tenant, token, volume, wait, web_console, webhook, why, workspace,
+    subscribe, tariff, tco, template, tenant, token, topology, volume, wait, web_console, webhook, why, workspace,
 };
 
 /// Heading of the options that every command has.
@@ -262,6 +262,9 @@ pub enum Command {
     /// Inspect and administer the cluster.
     #[command(subcommand)]
     Cluster(ClusterCommand),
+    /// Describe the network, so that a job's nodes share a switch.
+    #[command(subcommand)]
+    Topology(topology::TopologyCommand),
     /// Add a note to the event log.
     Note(cluster::NoteArgs),
     /// Print a shell completion script.

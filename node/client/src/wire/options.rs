@@ -100,6 +100,8 @@ options! {
         lease_inputs: Vec<holdfast_proto::gate::LeaseInput> => lease_inputs;
         /// Waits while the quota is in use, instead of being rejected.
         wait_for_quota: bool => wait_for_quota;
+        /// Requires all its nodes to be in one domain of this network level; see `/v1/topology`.
+        within: holdfast_proto::id::Name => within;
     }
 }
 

@@ -81,14 +81,14 @@ pub enum Fabric {
     Unregistered,
     Failed(String),
     Ready,
-    /// It is ready, and in a domain that may span nodes.
-    MultiNode,
+    /// It is ready, and in this domain, which may span nodes.
+    MultiNode(String),
 }
 
 impl Fabric {
     pub fn problem(&self) -> Option<String> {
         match self {
-            Self::Unsupported | Self::Ready | Self::MultiNode => None,
+            Self::Unsupported | Self::Ready | Self::MultiNode(_) => None,
             Self::Unregistered => Some("waiting for the fabric manager".to_owned()),
             Self::Failed(cause) => Some(format!("NVLink fabric failure ({cause})")),
         }

@@ -125,23 +125,27 @@ pub(super) fn links(gpu: &Device<'_>) -> Links {
 }
 
 fn fabric(gpu: &Device<'_>) -> Result<Fabric, NvmlError> {
-    let Some((state, status, has_cluster)) = optional(fabric_info(gpu))? else {
+    let Some((state, status, domain)) = optional(fabric_info(gpu))? else {
         return Ok(Fabric::Unsupported);
     };
     Ok(match (state.into(), optional(nvml_try(status))) {
         (sys::NVML_GPU_FABRIC_STATE_NOT_STARTED | sys::NVML_GPU_FABRIC_STATE_IN_PROGRESS, _) => Fabric::Unregistered,
         // NCCL decides in the same way.
-        (sys::NVML_GPU_FABRIC_STATE_COMPLETED, Ok(Some(()))) if has_cluster => Fabric::MultiNode,
-        (sys::NVML_GPU_FABRIC_STATE_COMPLETED, Ok(Some(()))) => Fabric::Ready,
+        (sys::NVML_GPU_FABRIC_STATE_COMPLETED, Ok(Some(()))) => domain.map_or(Fabric::Ready, Fabric::MultiNode),
         (sys::NVML_GPU_FABRIC_STATE_COMPLETED, Err(error)) => Fabric::Failed(error.to_string()),
         _ => Fabric::Unsupported,
     })
 }
 
-/// Returns the state, its status and whether there is a cluster UUID.
+/// GPUs reach each other over NVLink if they have the same cluster UUID and clique ID. A UUID of zeros means one node.
+fn nvlink_domain(cluster: [u8; 16], clique: u32) -> Option<String> {
+    (cluster != [0; 16]).then(|| format!("{:032x}.{clique}", u128::from_be_bytes(cluster)))
+}
+
+/// Returns the state, its status and the NVLink domain.
 ///
 /// Older drivers lack the versioned call, and newer ones deprecate the other.
-fn fabric_info(gpu: &Device<'_>) -> Result<(u8, sys::nvmlReturn_t, bool), NvmlError> {
+fn fabric_info(gpu: &Device<'_>) -> Result<(u8, sys::nvmlReturn_t, Option<String>), NvmlError> {
     let library = gpu.nvml().lib();
     // SAFETY: all zeros is a valid value of these C structs.
     let (mut old, mut new): (sys::nvmlGpuFabricInfo_t, sys::nvmlGpuFabricInfo_v2_t) = unsafe { std::mem::zeroed() };
@@ -150,13 +154,13 @@ fn fabric_info(gpu: &Device<'_>) -> Result<(u8, sys::nvmlReturn_t, bool), NvmlEr
     if let Ok(call) = &library.nvmlDeviceGetGpuFabricInfoV {
         // SAFETY: the handle is valid and `new` has the layout that its version states.
         if nvml_try(unsafe { call(gpu.handle(), (&raw mut new).cast()) }).is_ok() {
-            return Ok((new.state, new.status, new.clusterUuid != [0; 16]));
+            return Ok((new.state, new.status, nvlink_domain(new.clusterUuid, new.cliqueId)));
         }
     }
     let call = nvml_sym(library.nvmlDeviceGetGpuFabricInfo.as_ref())?;
     // SAFETY: the handle is valid and `old` outlives the call.
     nvml_try(unsafe { call(gpu.handle(), &mut old) })?;
-    Ok((old.state, old.status, old.clusterUuid != [0; 16]))
+    Ok((old.state, old.status, nvlink_domain(old.clusterUuid, old.cliqueId)))
 }
 
 fn address(pci: PciInfo) -> String {

@@ -75,11 +75,12 @@ impl View {
             .as_ref()
             .map(|text| text[..text.floor_char_boundary(TEXT_BYTES_MAX)].to_owned());
         // A GPU that is not registered, as on a drained node, says nothing about its domain.
-        let has = |fabric| self.devices.values().any(|found| found.fabric == fabric);
-        if has(Fabric::MultiNode) {
+        let fabrics = || self.devices.values().map(|found| &found.fabric);
+        if let Some(Fabric::MultiNode(domain)) = fabrics().find(|fabric| matches!(fabric, Fabric::MultiNode(_))) {
             report.imex_channels.get_or_insert(0);
-        } else if has(Fabric::Ready) || (self.complete && self.problem.is_none()) {
-            report.imex_channels = None;
+            report.nvlink_domain = Some(domain.clone());
+        } else if fabrics().any(|fabric| *fabric == Fabric::Ready) || (self.complete && self.problem.is_none()) {
+            (report.imex_channels, report.nvlink_domain) = (None, None);
         }
         // The PCI address of a failed GPU is what an operator needs to find it.
         report.gpus.retain(|gpu| {

@@ -165,12 +165,29 @@ pub(crate) fn closeness<'a>(demand: &Demand<'a>) -> impl Fn(NodeId) -> Option<(b
 
 /// Counts the ranks that `plan` leaves on their nodes.
 pub(crate) fn survivors(demand: &Demand<'_>, plan: &[Allocation]) -> usize {
+    surviving_nodes(demand, plan).count()
+}
+
+pub(super) fn surviving_nodes(demand: &Demand<'_>, plan: &[Allocation]) -> impl Iterator<Item = NodeId> {
     let previous = demand.context.iter().flat_map(|LeaseContext(_, lease)| lease.nodes());
-    previous.zip(plan).filter(|(node, member)| *node == member.node).count()
+    previous
+        .zip(plan)
+        .filter_map(|(node, member)| (node == member.node).then_some(node))
+}
+
+/// Whether any rank of `plan` is on a node that has its data.
+pub(super) fn pins_ranks(demand: &Demand<'_>, plan: &[Allocation]) -> bool {
+    Locality::of(demand).is_some_and(|locality| {
+        let mut affinities = [Affinity::Standby, Affinity::Survivor, Affinity::Holder].into_iter();
+        affinities.any(|affinity| {
+            plan.iter()
+                .any(|member| locality.has(affinity, member.rank, member.node))
+        })
+    })
 }
 
 /// For each GPU of a plan, its model's position in the request, sorted.
-fn model_positions(view: &ClusterView, demand: &Demand<'_>, plan: &[Allocation]) -> Vec<usize> {
+pub(super) fn model_positions(view: &ClusterView, demand: &Demand<'_>, plan: &[Allocation]) -> Vec<usize> {
     let devices = plan.iter().flat_map(|member| {
         let all = view.nodes[&member.node].devices.iter();
         all.filter(|device| member.devices.contains(&device.id))

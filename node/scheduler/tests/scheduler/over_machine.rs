@@ -35,6 +35,7 @@ mod locality;
 mod precedence;
 mod reservations;
 mod services;
+mod topology;
 
 /// The state machine and the leader's clock.
 struct Cluster {

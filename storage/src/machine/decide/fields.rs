@@ -5,11 +5,12 @@ use std::collections::BTreeSet;
 use holdfast_proto::billing::Action;
 use holdfast_proto::checkpoint::{RETENTION_MAX, RETRIES_MAX};
 use holdfast_proto::command::{Command, CreateLease};
+use holdfast_proto::condition::Condition;
 use holdfast_proto::event::Event;
 use holdfast_proto::fields::{Entity, Fields, FieldsSet};
 use holdfast_proto::host::{DIED_HANDLING_MAX, HostReport};
 use holdfast_proto::id::{LeaseId, NodeId, ReservationId};
-use holdfast_proto::lease::{LeaseKind, Plan};
+use holdfast_proto::lease::{LeaseKind, Plan, ResourceRequest};
 use holdfast_proto::limits::{NODE_DEVICES_MAX, STORAGE_BYTES_MAX};
 use holdfast_proto::placement::master_port;
 use holdfast_proto::port::BLOCKED_PATHS_MAX;
@@ -19,7 +20,7 @@ use holdfast_proto::time::Span;
 use holdfast_proto::{stall, version};
 
 use super::super::draft::Draft;
-use super::super::state::Lease;
+use super::super::state::{Lease, State};
 use super::volume::mount;
 use super::{checkpoint, job, validate};
 
@@ -64,6 +65,7 @@ const LEASE_FIELDS: &[&str] = &[
     "failover_after_ms",
     "on_node_loss",
     "on_demand",
+    "within",
 ];
 
 const TENANT_FIELDS: &[&str] = &["sandboxed", "storage_bytes_max", "fractions"];
@@ -143,13 +145,26 @@ pub(super) fn check(draft: &Draft, command: &Command) -> Result<(), Rejection> {
     super::gate::check(draft, create, fields)?;
     mount::check(draft, create, fields)?;
     super::link::check_ports(fields.ports.as_deref().unwrap_or_default())?;
+    check_nodes(draft.state(), request, conditions, fields)
+}
+
+/// Checks that an idle cluster has the nodes that the fields ask for.
+fn check_nodes(
+    state: &State,
+    request: &ResourceRequest,
+    conditions: &[Condition],
+    fields: &Fields,
+) -> Result<(), Rejection> {
     if fields.rdma == Some(true) {
-        draft.state().check_fabric(request, conditions)?;
+        state.check_fabric(request, conditions)?;
+    }
+    if let Some(level) = &fields.within {
+        super::topology::check_within(state, (request, conditions), level)?;
     }
     match fields.nodes.filter(|_| !request.is_cpu_only()) {
         // If no node shape fits, leave the rejection to the base command's handler, which names the model or the size.
-        Some(nodes) if draft.state().most_that_fits(request, conditions) >= request.devices_min => {
-            draft.state().check_node_count(request, conditions, nodes)
+        Some(nodes) if state.most_that_fits(request, conditions) >= request.devices_min => {
+            state.check_node_count(request, conditions, nodes)
         }
         _ => Ok(()),
     }
@@ -204,6 +219,7 @@ fn check_host(host: &HostReport) -> Result<(), Rejection> {
     validate::text("gateway", host.gateway.as_deref().unwrap_or_default())?;
     validate::text("network", host.network_problem.as_deref().unwrap_or_default())?;
     validate::text("rdma", host.rdma_problem.as_deref().unwrap_or_default())?;
+    validate::text("nvlink", host.nvlink_domain.as_deref().unwrap_or_default())?;
     for text in host.ssh.iter().flat_map(|ssh| ssh.address.iter().chain(&ssh.host_key)) {
         validate::text("ssh", text)?;
     }

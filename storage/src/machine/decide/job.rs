@@ -194,6 +194,7 @@ pub(super) fn set(draft: &mut Draft, principal: &Principal, setting: &Setting) -
             return super::ssh::set_key(draft, principal, tenant, name, line.as_deref());
         }
         Setting::Standby(lease, epoch, nodes) => return super::failover::set_standby(draft, *lease, *epoch, nodes),
+        Setting::Topology(topology) => return super::topology::set(draft, topology),
         Setting::Checks(node, results) => return super::check::report(draft, *node, results),
         Setting::SignIn { token, person } => return token::sign_in(draft, token, person),
         Setting::OwnToken(requested) => return token::create_own(draft, principal, requested, None),

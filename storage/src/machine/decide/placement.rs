@@ -148,15 +148,23 @@ fn check(draft: &Draft, lease: &Lease, allocations: &[Allocation]) -> Result<Vec
             nodes,
         });
     }
-    check_fabric(draft, lease, allocations)?;
+    check_network(draft, lease, allocations)?;
     check_quota(draft, lease, u32::try_from(slots.len()).unwrap_or(u32::MAX))?;
     check_reservations(draft, lease, allocations)?;
     Ok(slots)
 }
 
-/// Checks that all nodes of an RDMA lease are on one fabric.
-fn check_fabric(draft: &Draft, lease: &Lease, allocations: &[Allocation]) -> Result<(), Rejection> {
+/// Checks that all nodes are in one domain of the lease's network level, and with RDMA on one fabric.
+fn check_network(draft: &Draft, lease: &Lease, allocations: &[Allocation]) -> Result<(), Rejection> {
     let state = draft.state();
+    if let Some(level) = &state.lease_fields(lease.id()).within
+        && state
+            .by_domain(allocations.iter().map(|member| member.node), level)
+            .len()
+            > 1
+    {
+        return Err(conflict(lease, format!("its nodes are not within one {level}")));
+    }
     let contains_all_ranks = |nodes: &Vec<NodeId>| allocations.iter().all(|member| nodes.contains(&member.node));
     match state.lease_fields(lease.id()).rdma != Some(true) || state.fabrics().iter().any(contains_all_ranks) {
         true => Ok(()),

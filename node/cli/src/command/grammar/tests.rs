@@ -130,7 +130,7 @@ fn every_noun_has_the_standard_verbs_that_apply() {
             "gpu" | "invoice" | "recipe" | "check" | "sign-up" => "list show",
             "price" => "list show create",
             "event" | "payment" => "list create",
-            "storage" => "show delete",
+            "storage" | "topology" => "show delete",
             "tariff" | "storefront" | "email" | "maintenance" => "show",
             "cluster" | "credit" | "experts" | "health" => "",
             _ => "list show create delete",

@@ -22,7 +22,7 @@ const HEADINGS: [(&str, &str); 10] = [
     ),
     (
         "Placement",
-        "nodes single-node spread same-model same-island rdma zone label device prefer",
+        "nodes single-node spread same-model same-island rdma within zone label device prefer",
     ),
     ("Cost", "cap plan spot max-price reservation tenant"),
     (

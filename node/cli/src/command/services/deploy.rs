@@ -32,7 +32,7 @@ use super::settings::{ScalingArgs, schedule};
 use super::{Target, model};
 
 /// Flags of `lease create` that make no sense for an instance.
-const UNSUPPORTED_FLAGS: [(&str, &str); 17] = [
+const UNSUPPORTED_FLAGS: [(&str, &str); 18] = [
     ("array", "--array"),
     ("matrix", "--matrix"),
     ("after", "--after"),
@@ -47,6 +47,7 @@ const UNSUPPORTED_FLAGS: [(&str, &str); 17] = [
     ("args", "--args"),
     ("stall", "--stall"),
     ("failover_after", "--failover-after"),
+    ("within", "--within"),
     ("notify", "--notify"),
     ("public_port", "--public-port"),
     ("template", "--template"),

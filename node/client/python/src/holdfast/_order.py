@@ -65,6 +65,7 @@ class Options(StartOptions, total=False):
     keep_checkpoints: Duration | None
     resume_from: str | None
     nodes: int | None
+    within: str | None
     from_workspace: str | None
     notify: bool | None
     array: str | Iterable[int] | None
@@ -196,6 +197,7 @@ OPTION_FIELDS: dict[str, tuple[str, Callable[[Any], object]]] = {
     "reservation": ("reservation", _identity),
     "priority": ("priority", _identity),
     "nodes": ("nodes", _identity),
+    "within": ("within", _identity),
     "zones": ("zones", strings),
     "labels": ("labels", strings),
     "rdma": ("rdma", _identity),
