@@ -21,6 +21,9 @@ pub enum Cause {
     Resized(Box<ResizedCause>),
     /// A higher-priority lease preempts it. Requires cluster version [`preemption::LEVEL`].
     Outranked(Box<OutrankedCause>),
+    /// A lease within its guarantee takes the GPUs that it has borrowed. Requires cluster version
+    /// [`crate::version::RELEASE_0_4`].
+    Reclaimed(Box<OutrankedCause>),
 }
 
 impl Cause {
@@ -29,7 +32,7 @@ impl Cause {
     pub fn by(&self) -> Option<LeaseId> {
         match self {
             Self::Room(room) => Some(room.by),
-            Self::Outranked(cause) => Some(cause.by),
+            Self::Outranked(cause) | Self::Reclaimed(cause) => Some(cause.by),
             Self::Reserved(_) | Self::Resized(_) => None,
         }
     }
@@ -40,6 +43,7 @@ impl Cause {
         match self {
             Self::Reserved(_) | Self::Room(_) | Self::Resized(_) => reservation::LEVEL,
             Self::Outranked(_) => preemption::LEVEL,
+            Self::Reclaimed(_) => crate::version::RELEASE_0_4,
         }
     }
 }
@@ -67,7 +71,7 @@ pub struct RoomCause {
     pub gain_device_ms: u64,
 }
 
-/// A priority preemption, with its estimated cost.
+/// A preemption for a higher priority or a guarantee, with its estimated cost.
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 #[derive(
     Debug,
@@ -82,7 +86,7 @@ pub struct RoomCause {
     serde::Deserialize,
 )]
 pub struct OutrankedCause {
-    /// The higher-priority lease.
+    /// The lease that takes the devices.
     pub by: LeaseId,
     /// Progress that the displaced lease is expected to lose, in device-milliseconds.
     pub cost_device_ms: u64,

@@ -984,6 +984,16 @@ impl Event {
             Self::FieldsSet(set) if set.fields.version() >= JOBS => set.fields.version(),
             Self::FieldsSet(set) if set.fields.checkpoints.is_some() => crate::version::SHARDS,
             Self::HealthWarned(warning) => warning.kind.version(),
+            Self::LeaseDisplaced {
+                cause: cause @ Cause::Reclaimed(_),
+                ..
+            } => cause.level(),
+            Self::InstanceChanged(changed)
+                if let Some(instance) = &changed.instance
+                    && matches!(instance.eviction, Some(crate::service::Eviction::Reclaimed(_))) =>
+            {
+                crate::version::RELEASE_0_4
+            }
             Self::PolicySet(policy) => policy.version(),
             Self::TariffScheduled { change: Some(change) } => change.policy.version(),
             Self::LedgerPosted(entry) if entry.kind > crate::billing::ledger::Kind::Payout => {

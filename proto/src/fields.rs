@@ -319,6 +319,16 @@ fields! {
     topology: Box<Topology> = version::RELEASE_0_4;
     /// Lease: all its nodes are in one domain of this network level.
     within: Name = version::RELEASE_0_4;
+    /// Tenant: its guaranteed GPUs by model. In a command, the models that change; 0 removes one.
+    guarantees: BTreeMap<Name, u32> = version::RELEASE_0_4;
+    /// Tenant: how long its leases wait for a borrower's next checkpoint, in milliseconds.
+    reclaim_wait_ms: u64 = version::RELEASE_0_4;
+    /// Cluster: the tenants that have a guarantee, by model.
+    lenders: BTreeMap<Name, Vec<TenantId>> = version::RELEASE_0_4;
+    /// Lease: its part of its tenant's guarantee, by model; empty if it has none.
+    guaranteed: BTreeMap<Name, u32> = version::RELEASE_0_4;
+    /// Lease: it waits for room in its tenant's guarantee instead of borrowing.
+    no_borrow: bool = version::RELEASE_0_4;
 }
 
 impl Fields {

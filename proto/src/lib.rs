@@ -39,6 +39,8 @@ pub mod frame;
 #[doc(hidden)]
 pub mod gang_report;
 pub mod gate;
+#[doc(hidden)]
+pub mod guarantee;
 pub mod host;
 pub mod id;
 pub mod image;

@@ -193,6 +193,8 @@ pub enum Eviction {
     Reserved(ReservationId),
     /// A higher priority takes them.
     Outranked(OutrankedCause),
+    /// A lease within its guarantee takes them.
+    Reclaimed(OutrankedCause),
 }
 
 /// A key that may call one service and do nothing else.

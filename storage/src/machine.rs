@@ -24,6 +24,7 @@ mod failover;
 mod fields;
 mod fleet;
 pub mod gate;
+mod guarantee;
 mod hash;
 pub mod invariant;
 mod job;

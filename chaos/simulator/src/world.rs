@@ -22,6 +22,7 @@ mod gateway;
 mod heal;
 pub mod inject;
 pub mod judge;
+mod lab;
 pub mod lease;
 pub mod mutation;
 pub mod node;
@@ -198,6 +199,8 @@ const RENTERS_PER_1000: u64 = 300;
 const CUSTOMERS_PER_1000: u64 = 200;
 /// Share of runs with a cheating customer and price changes.
 const CHEATERS_PER_1000: u64 = 300;
+/// Share of runs with guarantees and a network topology.
+const LABS_PER_1000: u64 = 150;
 
 async fn run_world(options: Options, plan: Plan, judge: Judge) -> WorldResult {
     // A mutant's targeted plan relies on fixed voter indexes.
@@ -292,6 +295,9 @@ fn start_clients(cluster: &Cluster, count: u64) -> Vec<runtime::JoinHandle<()>> 
     }
     if count > 0 && cluster.mutant.is_none() && runtime::stream("cheaters", &[]).chance(CHEATERS_PER_1000) {
         clients.push(runtime::spawn_on(Host::WORLD, cheater::run(cluster.clone())));
+    }
+    if count > 0 && cluster.mutant.is_none() && runtime::stream("labs", &[]).chance(LABS_PER_1000) {
+        clients.push(runtime::spawn_on(Host::WORLD, lab::run(cluster.clone())));
     }
     for (number, interval_ms_max) in SUBSCRIBERS {
         runtime::spawn_on(

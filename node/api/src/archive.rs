@@ -182,6 +182,8 @@ impl ArchivedLease {
             guest: false,
             idle_reservation: None,
             next_rate: None,
+            guaranteed: false,
+            reclaimable_from_ms: None,
             isolation: requested.terms.isolation,
             cap_micros: requested.terms.cap_micros,
             currency: currency_of(state, requested.tariff),

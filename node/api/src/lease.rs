@@ -390,6 +390,8 @@ pub fn view(state: &Machine, lease: &Lease, now: Timestamp) -> LeaseView {
         guest: state.is_guest(lease.id()),
         idle_reservation: None,
         next_rate: state.next_rate(lease).map(|(from, rate)| NextRate::new(from.0, rate)),
+        guaranteed: state.is_guaranteed(lease),
+        reclaimable_from_ms: state.reclaimable_from(lease).map(|from| from.0),
         isolation: requested.terms.isolation,
         cap_micros: requested.terms.cap_micros,
         currency: currency_of(state, requested.tariff),

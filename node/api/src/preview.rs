@@ -82,20 +82,19 @@ pub(crate) async fn preview_with_options(
     {
         (fields.nodes, fields.whole_nodes) = (nodes.or(fields.nodes), Some(nodes.is_some()));
     }
-    let explanation = explain::new_lease_with_fields(
-        &reading.state,
-        &tenant,
-        (&resource_request, &conditions, &fields),
-        precedence,
-        duration,
-    );
+    let after = after.state();
+    let lease = after.leases.get(&LeaseId::from_index(reading.state.applied.index + 1));
+    // Only a lease has a share of the guarantee.
+    let explanation = match lease.filter(|lease| after.is_guaranteed(lease) || after.refuses_to_borrow(lease)) {
+        Some(lease) if after.gate(lease).is_none() => explain::lease(after, lease),
+        _ => {
+            let request = (&resource_request, &conditions[..], &fields);
+            explain::new_lease_with_fields(&reading.state, &tenant, request, precedence, duration)
+        }
+    };
     let mut preview = to_preview(&reading.state, explanation);
-    if let Some(lease) = after
-        .state()
-        .leases
-        .get(&LeaseId::from_index(reading.state.applied.index + 1))
-    {
-        apply_gate(after.state(), lease, &mut preview);
+    if let Some(lease) = lease {
+        apply_gate(after, lease, &mut preview);
     }
     let mut response = (StatusCode::OK, axum::Json(&preview)).into_response();
     reading.add_headers(&mut response);

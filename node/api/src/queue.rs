@@ -89,6 +89,7 @@ fn select(caller: &Caller, reading: &Reading, query: &ListQuery) -> Result<Page<
             requested_ms: lease.requested_at.0,
             starts_by_ms: starts.get(&lease.id()).map(|at| at.0),
             waits_because: lease.reason.as_deref().map(wording::reason),
+            guaranteed: state.is_guaranteed(lease),
         }
     };
     let page_break = limit.checked_sub(1).and_then(|last| positions.get(last..=limit));
@@ -108,12 +109,22 @@ fn select(caller: &Caller, reading: &Reading, query: &ListQuery) -> Result<Page<
 fn tenants(state: &Machine, caller: &Caller, queued_per_tenant: &BTreeMap<&TenantId, u32>) -> Vec<QueueTenant> {
     let now = state.applied.stamp;
     let allocated = devices_of(state);
+    let mut borrowed = BTreeMap::<&TenantId, (u32, u64)>::new();
+    for (lease, from) in state
+        .live_leases()
+        .filter_map(|lease| Some((lease, state.reclaimable_from(lease)?)))
+    {
+        let (devices, first) = borrowed.entry(&lease.requested.tenant).or_insert((0, from.0));
+        (*devices, *first) = (*devices + lease.devices, from.0.min(*first));
+    }
     let all = state.tenants.keys().filter(|tenant| caller.sees_common(tenant));
     let row = |tenant: &TenantId| QueueTenant {
         tenant: tenant.clone(),
         waiting: queued_per_tenant.get(tenant).copied().unwrap_or(0),
         devices: allocated.get(tenant).copied().unwrap_or(0),
         had_device_ms: u64::try_from(state.usage_of(tenant).decayed(now)).unwrap_or(u64::MAX),
+        borrowed: borrowed.get(tenant).map_or(0, |(devices, _)| *devices),
+        reclaimable_from_ms: borrowed.get(tenant).map(|(_, from)| *from),
     };
     all.map(row)
         .filter(|row| row.waiting > 0 || row.devices > 0 || row.had_device_ms > 0)

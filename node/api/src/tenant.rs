@@ -7,7 +7,8 @@ use axum::response::Response;
 use holdfast_client::wire::account::{TenantStatusList, TenantWithStatus};
 use holdfast_client::wire::cluster::Applied;
 use holdfast_client::wire::options::{Options, TenantOptions, TenantRequest};
-use holdfast_client::wire::token::{LimitsOrder, ModelLimitView, TenantList, TenantOrder, TenantView};
+use holdfast_client::wire::token::{GuaranteeView, LimitsOrder, ModelLimitView, TenantList, TenantOrder, TenantView};
+use holdfast_proto::catalog;
 use holdfast_proto::command::Command;
 use holdfast_proto::id::{Name, TenantId};
 use holdfast_proto::tenant::{Limit, ModelLimit, PriorityLimit, Quota, SpendLimit};
@@ -62,6 +63,10 @@ pub(crate) async fn set_with_options(
         Some(trusted) => Some(!trusted).filter(|sandboxed| *sandboxed || has_sandboxes),
         None => sandbox_by_default.then_some(true),
     };
+    for (model, devices) in options.guarantees.iter().flatten() {
+        let model = catalog::resolve(&model.parse()?, &state.models());
+        fields.guarantees.get_or_insert_default().insert(model, *devices);
+    }
     let quota = Quota { devices_max };
     let command = Command::SetTenant { tenant, quota }.with_fields(fields);
     Ok(issue(&api, &caller, request, command).await?.applied())
@@ -120,12 +125,38 @@ pub fn devices_of(state: &Machine) -> BTreeMap<&TenantId, u32> {
     allocated
 }
 
+/// Returns what each tenant is guaranteed, uses of that and has borrowed, by model.
+fn guarantees(state: &Machine) -> BTreeMap<&TenantId, BTreeMap<Name, GuaranteeView>> {
+    let mut all = BTreeMap::<_, BTreeMap<Name, GuaranteeView>>::new();
+    let mut add = |tenant, gpus: &BTreeMap<Name, u32>, counter: fn(&mut GuaranteeView) -> &mut u32| {
+        for (model, count) in gpus {
+            let view = all.entry(tenant).or_default().entry(model.clone()).or_default();
+            view.model = model.to_string();
+            *counter(view) += count;
+        }
+    };
+    if state.lent_models().next().is_some() {
+        for tenant in state.tenants.keys() {
+            add(tenant, state.guarantees_of(tenant), |view| &mut view.devices);
+        }
+        for lease in state.live_leases() {
+            add(&lease.requested.tenant, state.guaranteed_share(lease), |view| {
+                &mut view.used
+            });
+            add(&lease.requested.tenant, &state.borrowed(lease), |view| {
+                &mut view.borrowed
+            });
+        }
+    }
+    all
+}
+
 /// Builds the views of the tenants visible to `caller`.
 pub fn views(state: &Machine, caller: &Caller) -> Vec<TenantView> {
     let visible = state.tenants.iter().filter(|(name, _)| caller.sees_common(name));
     // One pass over all leases, however many tenants there are.
     let mut used: BTreeMap<&TenantId, LimitUsage> = BTreeMap::new();
-    let allocated = devices_of(state);
+    let (allocated, mut guarantees) = (devices_of(state), guarantees(state));
     for lease in state.live_leases() {
         let tenant = &lease.requested.tenant;
         used.entry(tenant).or_default().add(&state.used(lease));
@@ -163,6 +194,8 @@ pub fn views(state: &Machine, caller: &Caller) -> Vec<TenantView> {
             micros_per_hour: used.micros_per_hour,
             storage_bytes_max: state.storage_quota(name),
             fractions: Some(state.allows_fractions(name)),
+            guarantees: guarantees.remove(name).unwrap_or_default().into_values().collect(),
+            reclaim_wait_ms: (!state.guarantees_of(name).is_empty()).then(|| state.reclaim_wait(name).0),
         }
     });
     views.collect()

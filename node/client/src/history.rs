@@ -233,6 +233,11 @@ fn reservation_sentence(event: &Event, node_name: NodeName<'_>, currency: &str) 
                 cause.by,
                 Span(cause.cost_device_ms)
             ),
+            Cause::Reclaimed(cause) => format!(
+                "its borrowed GPUs were reclaimed by {}: {} of GPU time lost",
+                cause.by,
+                Span(cause.cost_device_ms)
+            ),
             Cause::Resized(size) => format!("stopping to resize to {}", devices(size.devices as usize)),
         },
         _ => return None,

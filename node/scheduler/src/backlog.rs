@@ -82,9 +82,11 @@ impl Scheduler {
         commands
     }
 
-    /// Whether a lease has neither a placement in flight nor a backfill hold, whose busy GPUs would look free to it.
+    /// Whether a lease has neither a placement in flight nor a hold, whose busy GPUs would look free to it.
     fn is_undecided(&self, pass: &Pass, lease: LeaseId) -> bool {
-        !self.placing.contains_key(&lease) && pass.held.as_ref().is_none_or(|held| held.hold.lease != lease)
+        !self.placing.contains_key(&lease)
+            && !self.reclaims.contains_key(&lease)
+            && pass.held.as_ref().is_none_or(|held| held.hold.lease != lease)
     }
 
     fn start_scan(&mut self, now_ms: u64, stamp: Timestamp, state: &State, pass: &Pass) -> Option<Scan> {

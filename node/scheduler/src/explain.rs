@@ -2,6 +2,7 @@
 //!
 //! Uses the scheduler's own planner, so the result matches a real placement. Nothing is allocated.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use holdfast_proto::condition::{Condition, LEVEL, claimed};
@@ -29,7 +30,7 @@ use crate::plan::find;
 use crate::preempt::{Scope, priority_victims, victims};
 use crate::reason::{Reason, max_fit_now};
 use crate::reserve::{BackfillHold, earliest_for, end_for};
-use crate::{HOLD_TRIES_MAX, PLANNED_MAX, calendar, cpu_only, forecast, limits, queue, request};
+use crate::{HOLD_TRIES_MAX, PLANNED_MAX, calendar, cpu_only, forecast, limits, queue, reclaim, request};
 
 /// The result of a dry run.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -134,7 +135,19 @@ pub fn lease(state: &State, lease: &Lease) -> Explanation {
         length: state.time_needed(lease),
         until: state.lasts_until(lease, now),
     };
-    explain(state, &demand, (lease.precedence(), blocker), claim, &position)
+    let may_reclaim = blocker.is_none() && state.is_guaranteed(lease);
+    let mut explanation = explain(state, &demand, (lease.precedence(), blocker), claim, &position);
+    if may_reclaim
+        && explanation.allocations.is_empty()
+        && let Some(planned) = reclaim::plan(&calendar::unreserved(state, now), &demand, &BTreeSet::new(), now)
+        && let Some(deadline) = planned.deadline(state, lease, now)
+    {
+        (explanation.give_way, explanation.earliest) = (count(planned.victims.iter()), Some(deadline));
+        explanation.reason = Some(Reason::Awaits {
+            leases: planned.victims,
+        });
+    }
+    explanation
 }
 
 fn explain_cpu_only(

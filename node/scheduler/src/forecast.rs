@@ -1,10 +1,10 @@
 //! Estimates the start times of waiting leases.
 //!
-//! Assumes that leases start in queue order and use their full duration; early exits and backfill only bring starts
+//! Assumes that leases start in queue order and use their full duration unless reclaimed; early exits and backfill only bring starts
 //! forward. To bound the cost, only the head of the queue is simulated, and only the first lease gets an estimate if
 //! reservations block it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use holdfast_proto::id::{LeaseId, ReservationId};
@@ -18,7 +18,7 @@ use crate::cluster_view::ClusterView;
 use crate::demand::Demand;
 use crate::limits::Limits;
 use crate::reserve::{after, earliest_fit, end_for, ends};
-use crate::{calendar, request};
+use crate::{calendar, reclaim, request};
 
 /// Maximum leases simulated. Each costs about a dozen scans of all nodes.
 const FORECAST_MAX: usize = 32;
@@ -86,6 +86,13 @@ fn simulate(state: &State, now: Timestamp, queue: &[&Arc<Lease>]) -> Forecast {
         // There is no way to predict when a tenant's limits will allow more.
         if limits.narrow(state, lease, &mut demand).is_err() || demand.devices_max < demand.request.devices_min {
             continue;
+        }
+        if let Some(planned) = reclaim::plan(&view, &demand, &BTreeSet::new(), now)
+            && let Some(deadline) = planned.deadline(state, lease, now)
+        {
+            ends.retain(|(end, id)| *end < deadline || !planned.victims.contains(id));
+            ends.extend(planned.victims.iter().map(|victim| (deadline, *victim)));
+            ends.sort_unstable();
         }
         let Some((ended, allocations)) = earliest_fit(&view, &ends, &demand) else {
             let until = now.plus(state.time_needed(lease));

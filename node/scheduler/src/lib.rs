@@ -41,6 +41,7 @@ mod preempt;
 pub mod queue;
 pub mod reason;
 mod rebalance;
+mod reclaim;
 pub mod replicas;
 pub mod request;
 mod reservations;
@@ -136,6 +137,8 @@ pub struct Scheduler {
     backoffs: BTreeMap<LeaseId, (u32, Option<u64>)>,
     /// When each lease's backfill hold was last computed, and the result.
     backfill: BTreeMap<LeaseId, (u64, Option<BackfillHold>)>,
+    /// The same for the plans of the leases that reclaim GPUs.
+    reclaims: BTreeMap<LeaseId, (u64, Option<reclaim::Reclaim>)>,
     /// The observed request mix. `models` is its model numbering, and `last_counted` the last lease in it.
     mix: Mix,
     models: Vec<ModelName>,
@@ -268,6 +271,8 @@ impl Scheduler {
         self.explained.retain(|lease, _| waits(lease));
         self.backoffs.retain(|lease, _| waits(lease));
         self.backfill.retain(|lease, _| waits(lease));
+        self.reclaims
+            .retain(|lease, _| waits(lease) && state.leases.get(lease).is_some_and(|lease| state.is_guaranteed(lease)));
         for (rejections, until_ms) in self.backoffs.values_mut() {
             let backoff_ms = match *rejections {
                 0 | 1 => 0,
@@ -295,7 +300,7 @@ impl Scheduler {
         let pending = (&self.placing, std::mem::take(&mut self.stale));
         let cache = CapacityCache::of(self.cache.take(), state, &self.mix, pending, stamp);
         let mut pass = Pass::new(cache);
-        let (mut commands, mut hold_tries, mut preempt_tries) = (Vec::new(), 0, PREEMPT_TRIES_MAX);
+        let mut commands = Vec::new();
         self.reasons_left = (REASON_NODES_MAX / state.nodes.len().max(1)).max(1);
         let services = state.services.values();
         let mut vacancies = Vec::from_iter(services.flat_map(|service| state.vacancies(service, stamp)));
@@ -322,24 +327,7 @@ impl Scheduler {
                     commands.extend(self.report_reason(now_ms, state, lease, || reason));
                 }
                 Outcome::NoRoom(demand) => {
-                    if pass.held.is_none() && hold_tries < HOLD_TRIES_MAX {
-                        hold_tries += 1;
-                        pass.held = self.hold_for(now_ms, stamp, state, &pass.cache.capacity, &demand);
-                    }
-                    // Try beyond the first lease, which may need devices that no preemption would free.
-                    if preempt_tries > 0 && request::may_preempt(state, lease) {
-                        let first = preempt_tries == PREEMPT_TRIES_MAX;
-                        preempt_tries -= 1;
-                        let free = pass.capacity_for(id);
-                        if free.1.is_none_or(|from| from > stamp) {
-                            let evictions = self.preempt(now_ms, stamp, state, free, &demand, first);
-                            preempt_tries = if evictions.is_empty() { preempt_tries } else { 0 };
-                            commands.extend(evictions);
-                        }
-                    }
-                    commands.extend(self.report_reason(now_ms, state, lease, || {
-                        request::wait_reason(state, &pass.cache.capacity.view, &demand)
-                    }));
+                    commands.extend(self.make_room((now_ms, stamp), state, &mut pass, lease, &demand))
                 }
                 Outcome::Held(reserved) => commands.extend(self.report_reason(now_ms, state, lease, || reserved)),
             }

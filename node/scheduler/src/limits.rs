@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 
 use holdfast_proto::device::ModelName;
+use holdfast_proto::displacement::Cause;
 use holdfast_proto::id::TenantId;
 use holdfast_proto::lease::Plan;
 use holdfast_proto::placement::Allocation;
@@ -43,6 +44,10 @@ impl Limits {
             };
             narrow(state, tenant, &left, terms(), demand).map_err(|_| Reason::Billing(cause))?;
         }
+        if let Some(left) = guaranteed_only(state, lease) {
+            let reason = || Reason::everywhere("it does not borrow, and its tenant's guarantee is in use".to_owned());
+            narrow(state, tenant, &left, terms(), demand).map_err(|_| reason())?;
+        }
         if state.limits_of(tenant).is_empty() {
             return Ok(());
         }
@@ -58,6 +63,20 @@ impl Limits {
             used.add(&state.used_with(lease, allocations));
         }
     }
+}
+
+/// Returns a lease's share of its guarantee, if it must not borrow: by choice, or because it has evicted a borrower,
+/// which could then reclaim the excess.
+fn guaranteed_only(state: &State, lease: &Lease) -> Option<Headroom> {
+    state.lent_models().next()?;
+    let share = state.guaranteed_share(lease);
+    let is_own = |cause: &Cause| matches!(cause, Cause::Reclaimed(cause) if cause.by == lease.id());
+    let has_reclaimed = !share.is_empty() && state.displaced.values().any(is_own);
+    let limit = |model: &ModelName| (model.clone(), share.get(model).copied().unwrap_or(0));
+    (has_reclaimed || state.refuses_to_borrow(lease)).then(|| Headroom {
+        models: state.lent_models().map(limit).collect(),
+        micros_per_hour: None,
+    })
 }
 
 /// Restricts a request that is not yet a lease to its tenant's remaining limits.

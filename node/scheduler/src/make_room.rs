@@ -12,14 +12,54 @@ use holdfast_storage::machine::state::Lease;
 
 use crate::capacity::FreeCapacity;
 use crate::demand::Demand;
+use crate::pass::Pass;
 use crate::preempt::{Scope, evict, priority_victims, victims};
-use crate::{RECHECK_MS, Scheduler, defrag};
+use crate::{HOLD_TRIES_MAX, PREEMPT_TRIES_MAX, RECHECK_MS, Scheduler, defrag, request};
 
 impl Scheduler {
+    /// Reclaims, holds or frees GPUs for a lease that does not fit, and reports why it waits.
+    pub(crate) fn make_room(
+        &mut self,
+        (now_ms, stamp): (u64, Timestamp),
+        state: &State,
+        pass: &mut Pass,
+        lease: &Lease,
+        demand: &Demand<'_>,
+    ) -> Vec<Command> {
+        if let Some(commands) = self.reclaim((now_ms, stamp), pass, demand) {
+            return commands;
+        }
+        if pass.held.is_none() && pass.hold_tries < HOLD_TRIES_MAX {
+            pass.hold_tries += 1;
+            pass.held = self.hold_for(now_ms, stamp, state, &pass.cache.capacity, demand);
+        }
+        let mut commands = Vec::new();
+        // Try beyond the first lease, which may need devices that no preemption would free.
+        if pass.preempt_tries < PREEMPT_TRIES_MAX && request::may_preempt(state, lease) {
+            pass.preempt_tries += 1;
+            let free = pass.capacity_for(lease.id());
+            if free.1.is_none_or(|from| from > stamp) {
+                commands = self.preempt(now_ms, stamp, state, free, demand, pass.preempt_tries == 1);
+            }
+            if !commands.is_empty() {
+                pass.preempt_tries = PREEMPT_TRIES_MAX;
+            }
+            commands.retain(|command| match command {
+                Command::PreemptLease { lease, .. } | Command::DisplaceLease { lease, .. } => {
+                    !pass.reclaimed.contains(lease)
+                }
+                _ => true,
+            });
+        }
+        let reason = || request::wait_reason(state, &pass.cache.capacity.view, demand);
+        commands.extend(self.report_reason(now_ms, state, lease, reason));
+        commands
+    }
+
     /// Frees devices for a waiting lease. Tries preempting spot leases, then migrating or shrinking leases, then
     /// priority preemption if enabled. Unless it is `first`, only spot is tried: the first lease would take whatever
     /// others freed.
-    pub(crate) fn preempt(
+    fn preempt(
         &mut self,
         now_ms: u64,
         stamp: Timestamp,

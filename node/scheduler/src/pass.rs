@@ -1,5 +1,7 @@
 //! The working state of one scheduling pass: free capacity, tenant limits and the backfill hold.
 
+use std::collections::BTreeSet;
+
 use holdfast_proto::id::LeaseId;
 use holdfast_proto::lease::Plan;
 use holdfast_proto::placement::Allocation;
@@ -41,6 +43,12 @@ pub(crate) struct Pass {
     pub(crate) held: Option<HeldCapacity>,
     /// How many leases have been tried in the gaps between reservations.
     pub(crate) gap_tries: usize,
+    /// The same for the backfill hold, and for preemption.
+    pub(crate) hold_tries: usize,
+    pub(crate) preempt_tries: usize,
+    /// The victims of the guaranteed leases so far, and how many of those leases were planned afresh.
+    pub(crate) reclaimed: BTreeSet<LeaseId>,
+    pub(crate) reclaim_plans: usize,
 }
 
 impl Pass {
@@ -50,6 +58,10 @@ impl Pass {
             limits: Limits::default(),
             held: None,
             gap_tries: 0,
+            hold_tries: 0,
+            preempt_tries: 0,
+            reclaimed: BTreeSet::new(),
+            reclaim_plans: 0,
         }
     }
 
@@ -79,7 +91,7 @@ impl Pass {
         }
     }
 
-    fn take(&mut self, id: LeaseId, milli: u16, allocations: &[Allocation]) {
+    pub(crate) fn take(&mut self, id: LeaseId, milli: u16, allocations: &[Allocation]) {
         self.cache.capacity.grant(id, milli, allocations);
         if let Some(held) = &mut self.held {
             held.outside.grant(id, milli, allocations);

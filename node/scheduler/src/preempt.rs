@@ -20,7 +20,7 @@ use crate::demand::Demand;
 use crate::plan::find;
 
 /// Maximum candidates per waiting lease, cheapest first.
-const CANDIDATES_MAX: usize = 256;
+pub(crate) const CANDIDATES_MAX: usize = 256;
 
 /// A lease that may be preempted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

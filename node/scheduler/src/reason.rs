@@ -283,7 +283,10 @@ fn unfit(first: &str, more: usize, rest: Option<&Reason>) -> String {
 }
 
 fn describe_preemption(leases: &[LeaseId]) -> String {
-    let leases: Vec<String> = leases.iter().map(ToString::to_string).collect();
+    // A reason must fit the log's text limit.
+    let (named, rest) = leases.split_at(leases.len().min(4));
+    let mut leases: Vec<String> = named.iter().map(ToString::to_string).collect();
+    leases.extend((!rest.is_empty()).then(|| format!("{} more", rest.len())));
     format!("preempting {}; it starts when the GPUs are free", leases.join(" and "))
 }
 

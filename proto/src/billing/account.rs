@@ -101,7 +101,7 @@ positional! {
         Closed,
         /// The spot price exceeds the lease's ceiling.
         PriceCeiling,
-        /// Its spot GPUs are needed by another lease or a reservation.
+        /// Its spot or borrowed GPUs are needed by another lease or a reservation.
         Reclaimed,
         /// The tenant stores more than its quota.
         Storage,
@@ -118,7 +118,7 @@ impl std::fmt::Display for Cause {
             Self::Suspended => "the tenant is suspended",
             Self::Closed => "the tenant is closed",
             Self::PriceCeiling => "the spot price is above the lease's ceiling",
-            Self::Reclaimed => "its spot GPUs are being reclaimed",
+            Self::Reclaimed => "its spot or borrowed GPUs are being reclaimed",
             Self::Storage => "the tenant is over its storage quota; see `holdfast storage show`",
             Self::Preparation => "the tenant has used up its unbilled time for pulling images and inputs",
         })

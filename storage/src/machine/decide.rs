@@ -27,6 +27,7 @@ mod fields;
 mod fleet;
 mod gang;
 mod gate;
+mod guarantee;
 mod imex;
 mod job;
 mod lease;
@@ -79,6 +80,7 @@ pub(super) fn decide(draft: &mut Draft, envelope: &Envelope) -> Result<(), Rejec
     fields::store(draft, command, fields);
     owner::store(draft, &envelope.principal, command);
     volume::interruption::follow(draft, command);
+    guarantee::follow(draft);
     billing::write_off_rounding(draft);
     auto_top_up::stop_after_payouts(draft);
     mail::queue(draft);

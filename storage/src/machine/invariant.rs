@@ -92,6 +92,7 @@ pub fn check(state: &State) -> Vec<Violation> {
     devices(state, &mut violations);
     imex_channels(state, &mut violations);
     quotas(state, &mut violations);
+    guarantees(state, &mut violations);
     usage(state, &mut violations);
     for lease in state.leases.values() {
         attempts(lease, &mut violations);
@@ -496,6 +497,16 @@ fn webhooks(state: &State, violations: &mut Violations) {
                 "webhook {} is inconsistent with its position {position:?}: {hook:?}",
                 key.subscription
             )
+        });
+    }
+}
+
+/// 5: each lease has the share of its tenant's guarantee that the rule gives it, so no change has gone unnoticed.
+fn guarantees(state: &State, violations: &mut Violations) {
+    for tenant in state.lenders() {
+        let changes = state.allot(tenant);
+        violations.require(changes.is_empty(), 5, || {
+            format!("the shares of {tenant} are stale: {changes:?}")
         });
     }
 }

@@ -45,7 +45,10 @@ impl State {
         }
         // Preempting a lease inside a reservation would free nothing for other tenants.
         let outranked = to.priority > victim.priority && self.claim_of(lease.id()).is_none();
-        self.preemption.filter(|_| outranked).map(|terms| terms.run)
+        // A guaranteed lease would reclaim its GPUs at once.
+        self.preemption
+            .filter(|_| outranked && !self.is_guaranteed(lease))
+            .map(|terms| terms.run)
     }
 }
 

@@ -1,6 +1,6 @@
 //! Fair-share ordering of the lease queue, so that one tenant's backlog does not starve the others.
 //!
-//! Spot leases come last, and priority is strict. Within one priority, the order is:
+//! Leases within their guarantee come first and spot leases last, and priority is strict. Within one priority, the order is:
 //!
 //! 1. Requeued leases, which have lost a placement.
 //! 2. Leases that have waited for [`AGED_MS`], oldest first.
@@ -11,7 +11,7 @@
 //! state and time.
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BinaryHeap};
+use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
 use std::sync::Arc;
 
 use holdfast_proto::condition::LEVEL;
@@ -116,7 +116,12 @@ impl State {
             return self.waiting().take(most).collect();
         }
         let order = self.ordered(now, most, None);
-        order.leases.iter().filter_map(|lease| self.leases.get(lease)).collect()
+        let mut queue = self.guaranteed_waiters();
+        let first = BTreeSet::from_iter(queue.iter().map(|lease| lease.id()));
+        let rest = order.leases.iter().filter(|lease| !first.contains(*lease));
+        queue.extend(rest.filter_map(|lease| self.leases.get(lease)));
+        queue.truncate(most.max(order.leases.len()));
+        queue
     }
 
     /// Returns how many leases would be ahead of one that the tenant requested now.

@@ -81,6 +81,7 @@ fn lease_rules() -> Vec<Rule> {
         ("ComparisonOrder", "cpu_milli_per_device", range(0, 1_000_000)),
         ("ComparisonOrder", "memory_mib_per_device", range(0, 16 << 20)),
         ("TenantOrder", "storage_bytes_max", range(0, STORAGE_BYTES_MAX)),
+        ("TenantOrder", "reclaim_wait_ms", range(0, holdfast_proto::guarantee::RECLAIM_WAITS.end().0)),
         ("LeaseOrder", "entrypoint", text()),
         (ORDERS, "models zones", json!({ "maxItems": REQUEST_MODELS_MAX, "uniqueItems": true })),
         (ORDERS, "labels", json!({ "maxItems": LABELS_MAX, "uniqueItems": true })),

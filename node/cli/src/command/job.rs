@@ -19,6 +19,7 @@ use holdfast_proto::time::Span;
 
 use super::error::CliError;
 use super::lease_ref::{self, LeaseRef};
+use super::shape::SchedulingArgs;
 use super::terminal::Console;
 
 /// Image, secrets and data.
@@ -26,6 +27,8 @@ use super::terminal::Console;
 pub struct JobArgs {
     #[command(flatten)]
     pub(super) sweep: sweep::SweepArgs,
+    #[command(flatten)]
+    scheduling: SchedulingArgs,
     /// Stop a job that has had no output, no checkpoint and flat, low GPU power for this long, such as 15m; restart it if it has
     /// --retries left, or else exit with 124 [default: only warn, after 15m].
     #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
@@ -278,7 +281,7 @@ impl JobArgs {
         if !has_image && (self.args || self.entrypoint.is_some()) {
             return Err(CliError::Usage("--entrypoint and --args need --image".to_owned()));
         }
-        let mut options = LeaseOptions::default();
+        let mut options = self.scheduling.options();
         if let Some(spec) = self.sweep.spec()? {
             options.array = Some(spec.to_string());
             options.matrix = Some(spec.matrix).filter(|matrix| !matrix.is_empty());

@@ -204,7 +204,6 @@ impl LeaseArgs {
                 "an array consists of batch jobs; omit --kind".to_owned(),
             ));
         }
-        self.shape.apply(&mut options);
         self.links.apply(&mut options);
         self.job
             .resolve(self.shape.place.tenant.as_ref(), &mut options, client)

@@ -3,7 +3,7 @@
 use clap::Args;
 use holdfast_base::duration;
 use holdfast_client::Client;
-use holdfast_client::wire::options::{LeaseOptions, LeaseRequest};
+use holdfast_client::wire::options::LeaseRequest;
 use holdfast_client::wire::preview::Preview;
 use holdfast_proto::id::Name;
 use holdfast_proto::time::Span;
@@ -12,7 +12,7 @@ use super::error::CliError;
 use super::lease::plan::PlanChoice;
 use super::lease::{PlanArg, spot};
 use super::render;
-use super::shape::ShapeArgs;
+use super::shape::{SchedulingArgs, ShapeArgs};
 use super::terminal::Console;
 
 /// Arguments of `holdfast plan`.
@@ -22,6 +22,9 @@ pub struct PlanArgs {
     /// Resources and placement constraints.
     #[command(flatten)]
     pub shape: ShapeArgs,
+    /// The network level, and whether to borrow.
+    #[command(flatten)]
+    pub scheduling: SchedulingArgs,
     /// Lease duration; a short lease may backfill ahead of a reservation or a waiting lease.
     #[arg(long = "for", value_name = "DURATION", value_parser = duration::parse, default_value = "1h")]
     pub length: Span,
@@ -45,8 +48,7 @@ pub struct PlanArgs {
 /// Fails if the cluster is unreachable or the lease can never be placed.
 pub async fn plan(args: PlanArgs, client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {
     args.shape.place.optional_models().warn(client, console).await;
-    let (fp64, mut options) = (args.shape.place.fp64, LeaseOptions::default());
-    args.shape.apply(&mut options);
+    let (fp64, options) = (args.shape.place.fp64, args.scheduling.options());
     let mut request = args.shape.order(args.length.0, vec!["true".to_owned()])?;
     super::resource::rank_by_fp64(&mut request, fp64, client).await?;
     request.plan = args.plan.into();

@@ -14,7 +14,8 @@ use super::terminal::Console;
 
 /// Explains the queue order in `--help`.
 pub const QUEUE_HELP: &str = "\
-Spot leases go last. Then higher priority goes first (`--priority`). Within a priority, the order is:
+Leases within their tenant's guarantee go first, and spot leases last.
+Then higher priority goes first (`--priority`). Within a priority, the order is:
 leases that lost their placement; leases that have waited an hour, oldest first; the tenant with the least recent usage.
 Usage has a half-life of six hours, and each device currently held counts as one device-hour.
 
@@ -90,7 +91,7 @@ pub(super) async fn list(args: QueueArgs, client: &Client, console: &mut Console
             text.push_str(&render::table(
                 console.width,
                 &head,
-                queue.tenants.iter().map(tenant_row),
+                queue.tenants.iter().map(|tenant| tenant_row(tenant, console)),
             ));
         }
         text
@@ -111,7 +112,7 @@ fn row(lease: &QueueLease, console: &Console<'_>) -> Vec<String> {
         lease.lease.to_string(),
         lease.tenant.to_string(),
         super::resource::shape_name(lease.devices, models),
-        variant_name(&lease.plan),
+        variant_name(&lease.plan) + if lease.guaranteed { ", guaranteed" } else { "" },
         lease.priority.to_string(),
         render::timestamp(lease.requested_ms, &console.zone),
         lease
@@ -121,11 +122,15 @@ fn row(lease: &QueueLease, console: &Console<'_>) -> Vec<String> {
     ]
 }
 
-fn tenant_row(tenant: &QueueTenant) -> Vec<String> {
+fn tenant_row(tenant: &QueueTenant, console: &Console<'_>) -> Vec<String> {
+    let borrowed = tenant.reclaimable_from_ms.map(|from| {
+        let from = render::timestamp(from, &console.zone);
+        format!(", {} borrowed, reclaimable from {from}", tenant.borrowed)
+    });
     vec![
         tenant.tenant.to_string(),
         tenant.waiting.to_string(),
-        format!("{} devices", tenant.devices),
+        format!("{} devices{}", tenant.devices, borrowed.unwrap_or_default()),
         hours(tenant.had_device_ms),
     ]
 }

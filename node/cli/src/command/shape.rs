@@ -87,12 +87,30 @@ pub struct ShapeArgs {
     /// Place all nodes on one InfiniBand or RoCE fabric, and point NCCL at it.
     #[arg(long)]
     pub rdma: bool,
-    /// Require all nodes to be in one domain of this network level, such as leaf (see `holdfast topology show`).
-    #[arg(long, value_name = "LEVEL")]
-    pub within: Option<Name>,
     /// Scheduling priority; higher goes first, and preempts lower if the operator enables it.
     #[arg(long, default_value_t = PRIORITY_DEFAULT)]
     pub priority: u8,
+}
+
+/// The scheduling flags that an order has no field for.
+#[derive(Debug, Clone, Args)]
+#[doc(hidden)]
+pub struct SchedulingArgs {
+    /// Require all nodes to be in one domain of this network level, such as leaf (see `holdfast topology show`).
+    #[arg(long, value_name = "LEVEL")]
+    within: Option<Name>,
+    /// Wait for room in the tenant's guarantee, instead of borrowing GPUs that may be reclaimed.
+    #[arg(long)]
+    no_borrow: bool,
+}
+
+impl SchedulingArgs {
+    pub(super) fn options(&self) -> LeaseOptions {
+        let mut options = LeaseOptions::default();
+        options.within.clone_from(&self.within);
+        options.no_borrow = self.no_borrow.then_some(true);
+        options
+    }
 }
 
 /// Makes the GPU argument [`Devices::NONE`] under `--no-gpu`. It may then be omitted, because the two conflict.
@@ -167,11 +185,6 @@ impl PlaceArgs {
 }
 
 impl ShapeArgs {
-    /// Sets the options that an order has no field for.
-    pub(super) fn apply(&self, options: &mut LeaseOptions) {
-        options.within.clone_from(&self.within);
-    }
-
     /// Builds a lease request that runs `command` for `length_ms`.
     ///
     /// # Errors

@@ -255,6 +255,12 @@ pub(super) fn drain_notice(console: &Console<'_>, lease: &LeaseView) -> Option<S
     ))
 }
 
+/// Describes a borrower's risk.
+pub(super) fn borrowing(console: &Console<'_>, lease: &LeaseView) -> Option<String> {
+    let from = render::timestamp(lease.reclaimable_from_ms?, &console.zone);
+    Some(format!("its GPUs are borrowed, and may be reclaimed from {from}"))
+}
+
 fn state_rows(console: &Console<'_>, shown: &LeaseWithNotice) -> [(&'static str, String); 9] {
     let lease = &shown.lease;
     // An older node reports the cause only in the notice.
@@ -282,7 +288,7 @@ fn state_rows(console: &Console<'_>, shown: &LeaseWithNotice) -> [(&'static str,
     ]
 }
 
-fn health_rows(console: &Console<'_>, lease: &LeaseView) -> [(&'static str, String); 6] {
+fn health_rows(console: &Console<'_>, lease: &LeaseView) -> [(&'static str, String); 7] {
     let (stall, when) = (lease.stall.unwrap_or_default(), |at| {
         render::timestamp(at, &console.zone)
     });
@@ -292,7 +298,9 @@ fn health_rows(console: &Console<'_>, lease: &LeaseView) -> [(&'static str, Stri
         ""
     };
     let stalled = |since| format!("no output, no checkpoint and flat, low GPU power since {}", when(since));
+    let guaranteed = || lease.guaranteed.then(|| "within its tenant's guarantee".to_owned());
     [
+        ("guarantee", borrowing(console, lease).or_else(guaranteed)),
         (
             "fails over",
             lease

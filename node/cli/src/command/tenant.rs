@@ -12,6 +12,7 @@ use holdfast_proto::billing::account::Status;
 use holdfast_proto::billing::display;
 use holdfast_proto::id::Name;
 use holdfast_proto::limits::STORAGE_BYTES_MAX;
+use holdfast_proto::time::Span;
 use reqwest::Method;
 
 use super::account::status::{self, AccountCommand};
@@ -38,6 +39,13 @@ pub enum TenantCommand {
         /// Allow fractional GPUs, which share a GPU's memory with other tenants [default: true].
         #[arg(long, value_name = "BOOL", num_args = 0..=1, default_missing_value = "true", value_parser = clap::builder::BoolishValueParser::new())]
         fractions: Option<bool>,
+        /// Guarantee GPUs of a model, such as h100=16; 0 removes it; repeatable. Every tenant's leases on that model then
+        /// borrow what is beyond its guarantee, and may be preempted.
+        #[arg(long, value_name = "MODEL=GPUS", value_delimiter = ',', value_parser = guarantee)]
+        guarantee: Vec<(String, u32)>,
+        /// How long a lease within the guarantee waits for a borrower's next checkpoint, up to 6h [default: 5m].
+        #[arg(long, value_name = "DURATION", value_parser = super::job::duration_or_zero)]
+        reclaim_wait: Option<Span>,
     },
     /// Limit a tenant's devices per model, hourly spend and priority; omitted limits are unchanged.
     #[command(after_help = LIMIT_HELP)]
@@ -110,6 +118,13 @@ fn model_limit(text: &str) -> Result<(Name, DeviceLimit), String> {
     Ok((model, device_limit(count).map_err(|_| usage())?))
 }
 
+fn guarantee(text: &str) -> Result<(String, u32), String> {
+    match model_limit(text) {
+        Ok((model, DeviceLimit(Some(gpus)))) => Ok((model.to_string(), gpus)),
+        _ => Err("expected MODEL=GPUS, such as h100=16".to_owned()),
+    }
+}
+
 /// A maximum device count; `None` is unlimited.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct DeviceLimit(Option<u32>);
@@ -144,6 +159,8 @@ pub async fn tenant(command: TenantCommand, client: &Client, console: &mut Conso
             trusted,
             storage,
             fractions,
+            guarantee,
+            reclaim_wait,
         } => {
             let order = TenantOrder {
                 devices_max: devices.map(|DeviceLimit(max)| max),
@@ -151,30 +168,9 @@ pub async fn tenant(command: TenantCommand, client: &Client, console: &mut Conso
             };
             let mut order = TenantRequest::new(order, TenantOptions::default());
             (order.options.storage_bytes_max, order.options.fractions) = (storage, fractions);
-            let done: Applied = client
-                .command(
-                    Method::PUT,
-                    &format!("/v1/tenants/{}", segment(tenant.as_str())),
-                    &order,
-                )
-                .await?
-                .body;
-            console.show(&done, |_, _| match devices {
-                Some(DeviceLimit(max)) => {
-                    let quota = allowance(max).replace("device", "GPU");
-                    format!("tenant {tenant} configured; quota set to {quota}; see `holdfast tenant show {tenant}`")
-                }
-                None if trusted == Some(true) => {
-                    format!("tenant {tenant} is trusted; its workloads start without a sandbox")
-                }
-                None if trusted == Some(false) => {
-                    format!("tenant {tenant} is sandboxed; running workloads change at their next start")
-                }
-                None if storage.is_some() || fractions.is_some() => {
-                    format!("limits of tenant {tenant} updated; see `holdfast tenant list`")
-                }
-                None => format!("tenant {tenant} configured; quota unchanged (set it with `--devices`)"),
-            })
+            order.options.guarantees = (!guarantee.is_empty()).then(|| guarantee.into_iter().collect());
+            order.options.reclaim_wait_ms = reclaim_wait.map(|wait| wait.0);
+            set(&tenant, &order, client, console).await
         }
         TenantCommand::Limit(args) => limit(args, client, console).await,
         TenantCommand::Account(command) => status::change(command, client, console).await,
@@ -200,6 +196,28 @@ pub async fn tenant(command: TenantCommand, client: &Client, console: &mut Conso
             })
         }
     }
+}
+
+async fn set(
+    tenant: &Name,
+    request: &TenantRequest,
+    client: &Client,
+    console: &mut Console<'_>,
+) -> Result<(), CliError> {
+    let path = format!("/v1/tenants/{}", segment(tenant.as_str()));
+    let done: Applied = client.command(Method::PUT, &path, request).await?.body;
+    console.show(&done, |_, _| match (request.order.devices_max, request.order.trusted) {
+        (Some(max), _) => {
+            let quota = allowance(max).replace("device", "GPU");
+            format!("tenant {tenant} configured; quota set to {quota}; see `holdfast tenant show {tenant}`")
+        }
+        (None, Some(true)) => format!("tenant {tenant} is trusted; its workloads start without a sandbox"),
+        (None, Some(false)) => format!("tenant {tenant} is sandboxed; running workloads change at their next start"),
+        _ if request.options != TenantOptions::default() => {
+            format!("limits of tenant {tenant} updated; see `holdfast tenant list`")
+        }
+        _ => format!("tenant {tenant} configured; quota unchanged (set it with `--devices`)"),
+    })
 }
 
 async fn find(search: &str, client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {
@@ -270,7 +288,15 @@ fn limits(tenant: &TenantView, currency: &str) -> String {
         .storage_bytes_max
         .map(|max| format!("{} of storage", render::size(max)));
     let fractions = (tenant.fractions == Some(false)).then(|| "whole GPUs only".to_owned());
-    models
+    let guarantees = tenant.guarantees.iter().flat_map(|of| {
+        let used = (of.devices > 0).then(|| format!("{} of {} guaranteed {}", of.used, of.devices, of.model));
+        used.into_iter()
+            .chain((of.borrowed > 0).then(|| format!("{} borrowed {}", of.borrowed, of.model)))
+    });
+    let wait = tenant.reclaim_wait_ms.map(|ms| format!("reclaims within {}", Span(ms)));
+    guarantees
+        .chain(wait)
+        .chain(models)
         .chain(money)
         .chain(priority)
         .chain(storage)

@@ -66,7 +66,7 @@ pub async fn why(args: WhyArgs, client: &Client, console: &mut Console<'_>) -> R
         .ok()
         .map(|shown| shown.body);
     let (mut value, view) = (json!(history), json!(shown));
-    for key in ["waits_because", "ended_because", "array"]
+    for key in ["waits_because", "ended_because", "array", "reclaimable_from_ms"]
         .into_iter()
         .filter(|key| !view[key].is_null())
     {
@@ -129,4 +129,5 @@ fn disruption_notice(console: &Console<'_>, shown: &LeaseWithNotice) -> Option<S
     notice
         .or(wait.map(|reason| format!("frozen; {}", render::plain(reason))))
         .or_else(|| show::drain_notice(console, lease))
+        .or_else(|| show::borrowing(console, lease))
 }

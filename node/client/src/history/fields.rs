@@ -15,6 +15,7 @@ pub(super) fn describe(set: &FieldsSet, node: Option<String>) -> String {
         _ if fields.standby.as_ref().is_some_and(Vec::is_empty) => "its standby nodes were released".to_owned(),
         _ if fields.standby.is_some() => "standby nodes are preparing for a failover".to_owned(),
         _ if let Some(text) = describe_gate(fields).or_else(|| describe_price(fields)) => text,
+        _ if let Some(text) = describe_guarantee(fields) => text,
         _ if let Some(text) = describe_node_lease(fields, node.as_deref().unwrap_or_default()) => text,
         Entity::Tenant(tenant) if let Some(holds) = &fields.holds => match holds.first() {
             Some(cause) => format!("new leases of {tenant} are on hold: {cause}"),
@@ -65,6 +66,15 @@ pub(super) fn describe(set: &FieldsSet, node: Option<String>) -> String {
         _ if let Some(name) = &fields.snapshots_of => super::volume::describe(name, fields),
         _ => describe_node_or_lease(fields, node),
     }
+}
+
+fn describe_guarantee(fields: &Fields) -> Option<String> {
+    let text = match (&fields.guaranteed, &fields.lenders) {
+        (Some(share), _) if share.is_empty() => "it is no longer within its tenant's guarantee",
+        (Some(_), _) => "it is within its tenant's guarantee",
+        (None, lenders) => lenders.as_ref().map(|_| "the tenants that have a guarantee changed")?,
+    };
+    Some(text.to_owned())
 }
 
 fn describe_price(fields: &Fields) -> Option<String> {

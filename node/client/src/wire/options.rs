@@ -102,6 +102,8 @@ options! {
         wait_for_quota: bool => wait_for_quota;
         /// Requires all its nodes to be in one domain of this network level; see `/v1/topology`.
         within: holdfast_proto::id::Name => within;
+        /// Waits for room in its tenant's guarantee, instead of borrowing GPUs that may be reclaimed.
+        no_borrow: bool => no_borrow;
     }
 }
 
@@ -113,6 +115,11 @@ options! {
         storage_bytes_max: u64 => storage_bytes_max;
         /// It may lease fractional GPUs, which is the default.
         fractions: bool => fractions;
+        /// Guaranteed GPUs by model; 0 removes a guarantee. Once a model has any, all leases on it beyond their tenant's
+        /// guarantee borrow, and may be preempted.
+        guarantees: std::collections::BTreeMap<String, u32>;
+        /// How long a lease within its guarantee waits for a borrower's next checkpoint. The default is 5 minutes.
+        reclaim_wait_ms: u64 => reclaim_wait_ms;
     }
 }
 

@@ -5,6 +5,8 @@ use holdfast_proto::lease::Plan;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
+use super::lease::is_default;
+
 /// Queued leases and tenant usage.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct QueueView {
@@ -41,6 +43,9 @@ pub struct QueueLease {
     pub starts_by_ms: Option<u64>,
     /// Why it is queued.
     pub waits_because: Option<String>,
+    /// It is within its tenant's guarantee, so it goes first and reclaims borrowed GPUs.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub guaranteed: bool,
 }
 
 /// A tenant's usage, for fair-share scheduling.
@@ -54,4 +59,10 @@ pub struct QueueTenant {
     pub devices: u32,
     /// Past usage in device-milliseconds, decayed with a half-life of six hours.
     pub had_device_ms: u64,
+    /// How many of its devices are borrowed.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub borrowed: u32,
+    /// The time from which the first of those may be reclaimed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub reclaimable_from_ms: Option<u64>,
 }

@@ -230,6 +230,26 @@ pub struct TenantView {
     /// Whether it may lease fractional GPUs; absent from older nodes, where it may.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fractions: Option<bool>,
+    /// The models of which it is guaranteed or has borrowed GPUs.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub guarantees: Vec<GuaranteeView>,
+    /// How long its leases wait for a borrower's next checkpoint; absent without a guarantee.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub reclaim_wait_ms: Option<u64>,
+}
+
+/// A tenant's guarantee for one model.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct GuaranteeView {
+    /// The model.
+    pub model: String,
+    /// Guaranteed GPUs.
+    pub devices: u32,
+    /// Those that its placed and queued leases use.
+    pub used: u32,
+    /// GPUs that it has borrowed besides.
+    pub borrowed: u32,
 }
 
 /// A list of tenants.

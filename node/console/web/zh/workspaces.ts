@@ -99,7 +99,7 @@ export const workspaces = {
   "the tenant is suspended": "账户已暂停",
   "the tenant is closed": "账户已关闭",
   "the spot price is above the lease's ceiling": "竞价价格超过了出价上限",
-  "its spot GPUs are being reclaimed": "竞价 GPU 被回收",
+  "its spot or borrowed GPUs are being reclaimed": "竞价或借用的 GPU 被回收",
   "the tenant is over its storage quota": "超出存储配额",
   "the tenant's funds ran out": "余额已用尽",
   "a monthly budget was spent": "月度预算已用完",

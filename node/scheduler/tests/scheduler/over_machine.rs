@@ -29,6 +29,7 @@ mod failover;
 mod fields;
 mod forecast;
 mod gates;
+mod guarantees;
 mod known_failures;
 mod launches;
 mod locality;

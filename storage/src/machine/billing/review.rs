@@ -120,7 +120,8 @@ impl State {
                 steps.extend(self.review_reservation(made, funds.get(&made.tenant), now));
             }
         }
-        if books.accounts.is_empty() && books.policies.is_empty() {
+        // A borrower's warning is withdrawn here, whatever the tariff.
+        if books.accounts.is_empty() && books.policies.is_empty() && self.lent_models().next().is_none() {
             return steps;
         }
         let leases = self

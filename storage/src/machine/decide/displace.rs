@@ -1,5 +1,5 @@
-//! Moves healthy leases off their GPUs: for a reservation, defragmentation, priority preemption, a resize or a
-//! requested migration.
+//! Moves healthy leases off their GPUs: for a reservation, defragmentation, priority preemption, a guarantee, a
+//! resize or a requested migration.
 //!
 //! The scheduler chooses the lease and the time. To prevent thrashing, it may defragment or grow a lease only if that
 //! lease has a checkpoint and has run for a minimum time.
@@ -31,7 +31,8 @@ pub(super) fn displace(draft: &mut Draft, id: LeaseId, epoch: Epoch, cause: &Cau
     validate::cluster_version(draft.state().cluster.level, cause.level(), "displacement")?;
     let lease = draft.lease(id)?;
     check_epoch(&lease, epoch)?;
-    if !lease.keeps_placement() {
+    // A borrower that waits for a lost node still holds its other GPUs.
+    if !lease.keeps_placement() && !matches!(cause, Cause::Reclaimed(_)) {
         return Err(wrong_state(&lease, "only a lease that has its devices leaves them"));
     }
     let mut eviction = None;
@@ -73,6 +74,13 @@ pub(super) fn displace(draft: &mut Draft, id: LeaseId, epoch: Epoch, cause: &Cau
             eviction = Some(Eviction::Outranked(**cause));
             format!("{} has a higher priority", cause.by)
         }
+        Cause::Reclaimed(cause) => {
+            if !super::guarantee::reclaim(draft, &lease, cause.by)? {
+                return Ok(());
+            }
+            eviction = Some(Eviction::Reclaimed(**cause));
+            format!("{} has reclaimed its borrowed GPUs", cause.by)
+        }
         Cause::Resized(size) => {
             check_size(&lease, size.devices)?;
             let granted = lease.placement.as_ref().map(|placement| placement.granted);
@@ -100,7 +108,7 @@ fn vacate(draft: &mut Draft, lease: &Lease, cause: &Cause, reason: &str, evictio
     if eviction.is_some_and(|eviction| drain_first(draft, lease, eviction)) {
         return;
     }
-    let stop_placement = if matches!(cause, Cause::Reserved(_) | Cause::Outranked(_)) {
+    let stop_placement = if matches!(cause, Cause::Reserved(_) | Cause::Outranked(_) | Cause::Reclaimed(_)) {
         preempt
     } else {
         migrate

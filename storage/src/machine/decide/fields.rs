@@ -22,7 +22,7 @@ use holdfast_proto::{stall, version};
 use super::super::draft::Draft;
 use super::super::state::{Lease, State};
 use super::volume::mount;
-use super::{checkpoint, job, validate};
+use super::{checkpoint, guarantee, job, validate};
 
 /// Exceeds the number of cgroup controllers.
 const UNENFORCED_LIMITS_MAX: usize = 16;
@@ -66,9 +66,16 @@ const LEASE_FIELDS: &[&str] = &[
     "on_node_loss",
     "on_demand",
     "within",
+    "no_borrow",
 ];
 
-const TENANT_FIELDS: &[&str] = &["sandboxed", "storage_bytes_max", "fractions"];
+const TENANT_FIELDS: &[&str] = &[
+    "sandboxed",
+    "storage_bytes_max",
+    "fractions",
+    "guarantees",
+    "reclaim_wait_ms",
+];
 
 /// Returns the entity that stores a command's fields, and the fields that the command accepts.
 fn target(draft: &Draft, command: &Command) -> Option<(Entity, &'static [&'static str])> {
@@ -122,6 +129,7 @@ pub(super) fn check(draft: &Draft, command: &Command) -> Result<(), Rejection> {
     let (create, conditions) = match base {
         Command::CreateLease(create) => (&**create, &[][..]),
         Command::CreateLeaseWith(create) => (&create.lease, &create.conditions[..]),
+        Command::SetTenant { tenant, .. } => return guarantee::check_tenant(draft.state(), tenant, fields),
         _ => return fields.host.as_deref().map_or(Ok(()), check_host),
     };
     let request = &create.request;
@@ -138,6 +146,9 @@ pub(super) fn check(draft: &Draft, command: &Command) -> Result<(), Rejection> {
         }
     }
     check_plan(create, fields)?;
+    if fields.no_borrow == Some(true) {
+        guarantee::check_refusal(draft.state(), create, conditions)?;
+    }
     if let Some(job) = &fields.job {
         job::check(draft, create, job)?;
     }
@@ -261,6 +272,9 @@ pub(super) fn store(draft: &mut Draft, command: &Command, fields: &Fields) {
         let mut fields = fields.clone();
         if fields.sandboxed == Some(true) && draft.state().fields_of(&entity).uid.is_none() {
             fields.uid = Some(job::next_uid(draft.state()));
+        }
+        if let (Entity::Tenant(tenant), Some(changes)) = (&entity, &mut fields.guarantees) {
+            guarantee::merge(draft.state(), tenant, changes);
         }
         if let Some(host) = &fields.host {
             record_lapsed_features(draft, &entity, host);

@@ -22,6 +22,7 @@ use holdfast_proto::time::Span;
 use holdfast_proto::workload::Checkpoint;
 
 use super::super::draft::Draft;
+use super::super::guarantee::covers;
 use super::super::state::{Lease, Node, Slot};
 use super::super::view::FreeResources;
 use super::attempt::wrong_state;
@@ -151,6 +152,14 @@ fn check(draft: &Draft, lease: &Lease, allocations: &[Allocation]) -> Result<Vec
     check_network(draft, lease, allocations)?;
     check_quota(draft, lease, u32::try_from(slots.len()).unwrap_or(u32::MAX))?;
     check_reservations(draft, lease, allocations)?;
+    let state = draft.state();
+    let lent = || state.only_lent(state.models_in(allocations.iter()));
+    if state.refuses_to_borrow(lease) && !covers(state.guaranteed_share(lease), &lent()) {
+        return Err(conflict(
+            lease,
+            "it does not borrow, and its GPUs are beyond the guarantee",
+        ));
+    }
     Ok(slots)
 }
 

@@ -27,7 +27,7 @@ const HEADINGS: [(&str, &str); 10] = [
     ("Cost", "cap plan spot max-price reservation tenant"),
     (
         "Scheduling and arrays",
-        "priority start-by wait-for-quota after after-any array matrix",
+        "priority no-borrow start-by wait-for-quota after after-any array matrix",
     ),
     (
         "Checkpoints",

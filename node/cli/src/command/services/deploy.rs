@@ -32,7 +32,7 @@ use super::settings::{ScalingArgs, schedule};
 use super::{Target, model};
 
 /// Flags of `lease create` that make no sense for an instance.
-const UNSUPPORTED_FLAGS: [(&str, &str); 18] = [
+const UNSUPPORTED_FLAGS: [(&str, &str); 19] = [
     ("array", "--array"),
     ("matrix", "--matrix"),
     ("after", "--after"),
@@ -48,6 +48,7 @@ const UNSUPPORTED_FLAGS: [(&str, &str); 18] = [
     ("stall", "--stall"),
     ("failover_after", "--failover-after"),
     ("within", "--within"),
+    ("no_borrow", "--no-borrow"),
     ("notify", "--notify"),
     ("public_port", "--public-port"),
     ("template", "--template"),

@@ -37,6 +37,7 @@ class StartOptions(TypedDict, total=False):
     on_demand: bool | None
     reservation: str | None
     priority: int | None
+    no_borrow: bool | None
     zones: Sequence[str] | None
     labels: Sequence[str] | None
     rdma: bool | None
@@ -196,6 +197,7 @@ OPTION_FIELDS: dict[str, tuple[str, Callable[[Any], object]]] = {
     "cap": ("cap_micros", lambda amount: _units.scaled(amount, 1_000_000, "cap")),
     "reservation": ("reservation", _identity),
     "priority": ("priority", _identity),
+    "no_borrow": ("no_borrow", _identity),
     "nodes": ("nodes", _identity),
     "within": ("within", _identity),
     "zones": ("zones", strings),

@@ -46,6 +46,7 @@ impl Subject<'_> {
                 Eviction::Reserved(reservation) => Cause::Reserved(ReservedCause { reservation }.into()),
                 // Preempted by a higher-priority lease.
                 Eviction::Outranked(cause) => Cause::Outranked(cause.into()),
+                Eviction::Reclaimed(cause) => Cause::Reclaimed(cause.into()),
                 _ => return None,
             };
             Some(Event::LeaseDisplaced { lease, epoch, cause })

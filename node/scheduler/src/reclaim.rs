@@ -1,0 +1,237 @@
+//! Frees GPUs for the queued leases that are within their guarantees.
+//!
+//! Each gets a plan: its victims, and the GPUs that it will have. Those are held until the last victim has stopped, or
+//! other leases would take the first ones and the victims would have stopped in vain. Plans do not wait for each other.
+
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use holdfast_proto::command::Command;
+use holdfast_proto::displacement::{Cause, OutrankedCause};
+use holdfast_proto::id::LeaseId;
+use holdfast_proto::lease::Plan;
+use holdfast_proto::placement::Allocation;
+use holdfast_proto::time::Timestamp;
+use holdfast_storage::machine::State;
+use holdfast_storage::machine::state::Lease;
+
+use crate::cluster_view::ClusterView;
+use crate::demand::{Demand, LeaseContext};
+use crate::pass::Pass;
+use crate::plan::{find, is_eligible};
+use crate::preempt::{CANDIDATES_MAX, Candidate, cost, victim_sets};
+use crate::reason::{Reason, max_fit_now};
+use crate::{RECHECK_MS, Scheduler, request};
+
+/// Plans per step, each of which scans the nodes many times.
+const PLANS_MAX: usize = 16;
+
+/// How a lease gets its GPUs.
+#[derive(Debug, Clone)]
+pub(crate) struct Reclaim {
+    /// Empty if the leases that are stopping already free enough.
+    pub(crate) victims: Vec<LeaseId>,
+    allocations: Vec<Allocation>,
+}
+
+impl Reclaim {
+    /// Returns when the GPUs are free at the latest.
+    pub(crate) fn deadline(&self, state: &State, by: &Lease, now: Timestamp) -> Option<Timestamp> {
+        let victims = self.victims.iter().filter_map(|victim| state.leases.get(victim));
+        let stops = victims.map(|victim| {
+            let stop = match state
+                .yields_after(victim, by.precedence())
+                .zip(victim.placement.as_ref())
+            {
+                Some((run, placement)) if victim.precedence().plan == Plan::Spot => {
+                    let notice = state.policy(victim.requested.tariff).reclaim_notice;
+                    placement.granted.plus(run).max(now).plus(notice)
+                }
+                _ => state.reclaim_deadline(victim, &by.requested.tenant, now),
+            };
+            stop.plus(victim.requested.terms.grace)
+        });
+        stops.max()
+    }
+
+    /// Returns the commands that warn or stop the victims now.
+    fn commands(&self, state: &State, by: &Lease, now: Timestamp) -> Vec<Command> {
+        let command = |victim: &Arc<Lease>| {
+            let (lease, epoch, granted) = (victim.id(), victim.epoch, victim.placement.as_ref()?.granted);
+            if victim.precedence().plan == Plan::Spot {
+                let is_due = granted.plus(state.yields_after(victim, by.precedence())?) <= now;
+                return is_due.then_some(Command::PreemptLease {
+                    lease,
+                    epoch,
+                    by: by.id(),
+                });
+            }
+            let deadline = state.reclaim_deadline(victim, &by.requested.tenant, now);
+            let is_warned = state
+                .reclaim_notice(victim)
+                .is_some_and(|notice| notice.stop == deadline);
+            let unsaved = now.since(state.last_saved(victim).map_or(granted, |saved| saved.max(granted)));
+            let cause = Cause::Reclaimed(Box::new(OutrankedCause {
+                by: by.id(),
+                cost_device_ms: unsaved.0.saturating_mul(victim.devices.into()),
+            }));
+            (!is_warned || state.is_reclaim_due(victim, by, now)).then_some(Command::DisplaceLease {
+                lease,
+                epoch,
+                cause,
+            })
+        };
+        self.victims
+            .iter()
+            .filter_map(|victim| command(state.leases.get(victim)?))
+            .collect()
+    }
+}
+
+fn without(view: &ClusterView, leases: impl IntoIterator<Item = LeaseId>) -> ClusterView {
+    let mut view = view.clone();
+    leases.into_iter().for_each(|lease| view.end(lease));
+    view
+}
+
+/// Plans a lease that is within its guarantee and does not fit. `taken` are the victims of the leases ahead of it.
+///
+/// It takes no borrower where spot leases suffice, and no victim that it could do without.
+pub(crate) fn plan(
+    view: &ClusterView,
+    demand: &Demand<'_>,
+    taken: &BTreeSet<LeaseId>,
+    now: Timestamp,
+) -> Option<Reclaim> {
+    let LeaseContext(state, lease) = demand.context?;
+    let share = Some(state.guaranteed_share(lease)).filter(|share| !share.is_empty())?;
+    if !request::may_preempt(state, lease) || demand.devices_max < demand.request.devices_min {
+        return None;
+    }
+    let mut demand = demand.clone();
+    demand.models.retain(|model| share.contains_key(model));
+    (demand.alike, demand.devices_max) = (1, demand.request.devices_min);
+    let nodes = view.each().filter(|(id, node)| {
+        let has_model = node.devices.iter().any(|device| demand.models.contains(&device.model));
+        has_model && is_eligible(node, &demand) && !demand.unfit.contains_key(id)
+    });
+    let holders = BTreeSet::from_iter(nodes.flat_map(|(_, node)| node.grants.keys()));
+    let (mut leaving, mut spot, mut borrowers) = (Vec::new(), Vec::new(), Vec::new());
+    for holder in holders.into_iter().filter_map(|id| state.leases.get(id)) {
+        // A queued lease's GPUs in the view may be those that are held for it.
+        let is_stopping = holder.placement.as_ref().is_some_and(|placement| placement.given_up)
+            && holder.devices_now() > 0
+            && !state.is_guaranteed(holder);
+        if is_stopping || holder.end_reason().is_some() || taken.contains(&holder.id()) {
+            leaving.push(holder.id());
+        } else if holder.keeps_placement() && holder.precedence().plan == Plan::Spot {
+            spot.push(&**holder);
+        } else if !state.borrowed(holder).is_empty() {
+            borrowers.push(&**holder);
+        }
+    }
+    let view = without(view, leaving);
+    let without_spot = without(&view, spot.iter().map(|lease| lease.id()));
+    let mut victims = fewest(state, &without_spot, &demand, borrowers, now)?;
+    victims.extend(fewest(state, &without(&view, victims.clone()), &demand, spot, now)?);
+    let allocations = find(&without(&view, victims.clone()), None, &demand)?;
+    Some(Reclaim { victims, allocations })
+}
+
+/// Returns the fewest and newest of `leases` without which a demand fits. Those that are already warned go first, so that
+/// a plan does not change while it waits for them.
+fn fewest(
+    state: &State,
+    view: &ClusterView,
+    demand: &Demand<'_>,
+    mut leases: Vec<&Lease>,
+    now: Timestamp,
+) -> Option<Vec<LeaseId>> {
+    if find(view, None, demand).is_some() {
+        return Some(Vec::new());
+    }
+    let lacking = demand
+        .request
+        .devices_min
+        .saturating_sub(max_fit_now(view, demand))
+        .max(1);
+    let age = |lease: &Lease| {
+        lease
+            .placement
+            .as_ref()
+            .map_or(0, |placement| now.since(placement.granted).0)
+    };
+    let is_unwarned = |lease: &Lease| state.reclaim_notice(lease).is_none();
+    leases.sort_by_cached_key(|lease| {
+        (
+            is_unwarned(lease),
+            Reverse(lease.devices.min(lacking)),
+            age(lease),
+            Reverse(lease.id()),
+        )
+    });
+    leases.truncate(CANDIDATES_MAX.max(2 * lacking as usize));
+    let candidates = Vec::from_iter(leases.iter().map(|lease| Candidate {
+        cost: age(lease),
+        lease: lease.id(),
+    }));
+    let best = victim_sets(state, view, demand, &candidates)
+        .into_iter()
+        .min_by_key(|set| {
+            let victims = set.iter().filter_map(|victim| state.leases.get(&victim.lease));
+            (
+                victims.filter(|victim| is_unwarned(victim)).count(),
+                set.len(),
+                cost(set),
+            )
+        })?;
+    Some(best.iter().map(|victim| victim.lease).collect())
+}
+
+impl Scheduler {
+    /// Holds the GPUs that a lease reclaims, and returns the commands for its victims and its reason. `None` if it has
+    /// no guarantee, or if no preemption would make it fit.
+    pub(crate) fn reclaim(
+        &mut self,
+        (now_ms, stamp): (u64, Timestamp),
+        pass: &mut Pass,
+        demand: &Demand<'_>,
+    ) -> Option<Vec<Command>> {
+        let LeaseContext(state, lease) = demand
+            .context
+            .filter(|LeaseContext(state, lease)| state.is_guaranteed(lease))?;
+        let mut commands = Vec::new();
+        let next_ms = self
+            .reclaims
+            .get(&lease.id())
+            .map_or(0, |(planned_ms, _)| planned_ms + RECHECK_MS);
+        if now_ms < next_ms || pass.reclaim_plans == PLANS_MAX {
+            self.replan_at(next_ms);
+        } else {
+            pass.reclaim_plans += 1;
+            let planned = plan(&pass.cache.capacity.view, demand, &pass.reclaimed, stamp);
+            commands.extend(planned.iter().flat_map(|planned| planned.commands(state, lease, stamp)));
+            self.reclaims.insert(lease.id(), (now_ms, planned));
+            self.replan_at(now_ms + RECHECK_MS);
+        }
+        let Some((_, planned)) = self.reclaims.get(&lease.id()) else {
+            // The next step plans it. Until then it must not preempt by other rules.
+            return Some(commands);
+        };
+        let Reclaim { victims, allocations } = planned.clone()?;
+        let reason = match victims.is_empty() {
+            true => self.report_reason(now_ms, state, lease, || {
+                request::wait_reason(state, &pass.cache.capacity.view, demand)
+            }),
+            false => self.report_reason(now_ms, state, lease, || Reason::Awaits {
+                leases: victims.clone(),
+            }),
+        };
+        pass.take(lease.id(), demand.milli, &allocations);
+        pass.reclaimed.extend(victims);
+        self.stale.extend(allocations.iter().map(|part| part.node));
+        commands.extend(reason);
+        Some(commands)
+    }
+}
