@@ -395,6 +395,14 @@ impl Scheduler {
             outcome => return outcome,
         };
         pass.gap_tries += 1;
+        match find(&self.gap_view(pass, state, lease, stamp), None, &demand) {
+            Some(allocations) => Outcome::Placed(allocations),
+            None => Outcome::NoRoom(demand),
+        }
+    }
+
+    /// Returns the capacity that is neither reserved nor held for as long as a lease would run.
+    fn gap_view(&self, pass: &Pass, state: &State, lease: &Lease, stamp: Timestamp) -> ClusterView {
         let mut view = ClusterView::of(state);
         let window = Window {
             from: stamp,
@@ -402,13 +410,14 @@ impl Scheduler {
         };
         calendar::mark_reserved(&mut view, state, window, stamp);
         add_in_flight(&mut view, state, &self.placing);
-        if let Some(held) = pass.held.as_ref().filter(|held| !held.hold.admits(state, lease, stamp)) {
+        let held = pass.held.as_ref().filter(|_| !state.is_guaranteed(lease));
+        if let Some(held) = held.filter(|held| !held.hold.admits(state, lease, stamp)) {
             view.grant(held.hold.lease, WHOLE, &held.hold.allocations);
         }
-        match find(&view, None, &demand) {
-            Some(allocations) => Outcome::Placed(allocations),
-            None => Outcome::NoRoom(demand),
+        for (holder, allocations) in &pass.reclaim_holds {
+            view.grant(*holder, state.milli_of(*holder), allocations);
         }
+        view
     }
 
     /// Plans a lease on the devices that its tenant has reserved.

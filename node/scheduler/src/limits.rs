@@ -23,6 +23,8 @@ use crate::reason::Reason;
 pub(crate) struct Limits {
     used: BTreeMap<TenantId, LimitUsage>,
     funds: BTreeMap<TenantId, Funds>,
+    /// How many queued leases are within their guarantees.
+    guaranteed: Option<usize>,
 }
 
 impl Limits {
@@ -44,7 +46,7 @@ impl Limits {
             };
             narrow(state, tenant, &left, terms(), demand).map_err(|_| Reason::Billing(cause))?;
         }
-        if let Some(left) = guaranteed_only(state, lease) {
+        if let Some(left) = self.guaranteed_only(state, lease) {
             let reason = || Reason::everywhere("it does not borrow, and its tenant's guarantee is in use".to_owned());
             narrow(state, tenant, &left, terms(), demand).map_err(|_| reason())?;
         }
@@ -56,6 +58,23 @@ impl Limits {
         narrow(state, tenant, &left, terms(), demand)
     }
 
+    /// Returns a lease's share of its guarantee, if it must not borrow: by choice, or because it has evicted a borrower
+    /// or could take the GPUs of another guaranteed lease. It would be reclaimed at once.
+    fn guaranteed_only(&mut self, state: &State, lease: &Lease) -> Option<Headroom> {
+        state.lent_models().next()?;
+        let share = state.guaranteed_share(lease);
+        let is_own = |cause: &Cause| matches!(cause, Cause::Reclaimed(cause) if cause.by == lease.id());
+        let is_contended = !share.is_empty()
+            && lease.queue_key().is_some()
+            && (*self.guaranteed.get_or_insert_with(|| state.guaranteed_waiters().len()) > 1
+                || state.displaced.values().any(is_own));
+        let limit = |model: &ModelName| (model.clone(), share.get(model).copied().unwrap_or(0));
+        (is_contended || state.refuses_to_borrow(lease)).then(|| Headroom {
+            models: state.lent_models().map(limit).collect(),
+            micros_per_hour: None,
+        })
+    }
+
     /// Adds a placement to its tenant's usage.
     pub(crate) fn granted(&mut self, state: &State, lease: &Lease, allocations: &[Allocation]) {
         if let Some(used) = self.used.get_mut(&lease.requested.tenant) {
@@ -63,20 +82,6 @@ impl Limits {
             used.add(&state.used_with(lease, allocations));
         }
     }
-}
-
-/// Returns a lease's share of its guarantee, if it must not borrow: by choice, or because it has evicted a borrower,
-/// which could then reclaim the excess.
-fn guaranteed_only(state: &State, lease: &Lease) -> Option<Headroom> {
-    state.lent_models().next()?;
-    let share = state.guaranteed_share(lease);
-    let is_own = |cause: &Cause| matches!(cause, Cause::Reclaimed(cause) if cause.by == lease.id());
-    let has_reclaimed = !share.is_empty() && state.displaced.values().any(is_own);
-    let limit = |model: &ModelName| (model.clone(), share.get(model).copied().unwrap_or(0));
-    (has_reclaimed || state.refuses_to_borrow(lease)).then(|| Headroom {
-        models: state.lent_models().map(limit).collect(),
-        micros_per_hour: None,
-    })
 }
 
 /// Restricts a request that is not yet a lease to its tenant's remaining limits.

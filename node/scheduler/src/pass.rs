@@ -49,6 +49,8 @@ pub(crate) struct Pass {
     /// The victims of the guaranteed leases so far, and how many of those leases were planned afresh.
     pub(crate) reclaimed: BTreeSet<LeaseId>,
     pub(crate) reclaim_plans: usize,
+    /// The GPUs that are held for them.
+    pub(crate) reclaim_holds: Vec<(LeaseId, Vec<Allocation>)>,
 }
 
 impl Pass {
@@ -62,6 +64,7 @@ impl Pass {
             preempt_tries: 0,
             reclaimed: BTreeSet::new(),
             reclaim_plans: 0,
+            reclaim_holds: Vec::new(),
         }
     }
 
@@ -107,9 +110,9 @@ impl Pass {
         }
     }
 
-    /// Plans a lease outside the backfill hold, or inside it if the lease ends in time.
+    /// Plans a lease outside the backfill hold, or inside it if the lease ends in time or is within its guarantee.
     pub(crate) fn place<'a>(&mut self, state: &'a State, lease: &'a Lease, stamp: Timestamp) -> Outcome<'a> {
-        let Some(held) = &mut self.held else {
+        let Some(held) = self.held.as_mut().filter(|_| !state.is_guaranteed(lease)) else {
             return place(state, &mut self.cache.capacity, &mut self.limits, lease, stamp);
         };
         // A lease that lost its placement ignores the hold, because it was admitted earlier. The exceptions are spot

@@ -119,13 +119,14 @@ pub(crate) fn plan(
     let holders = BTreeSet::from_iter(nodes.flat_map(|(_, node)| node.grants.keys()));
     let (mut leaving, mut spot, mut borrowers) = (Vec::new(), Vec::new(), Vec::new());
     for holder in holders.into_iter().filter_map(|id| state.leases.get(id)) {
-        // A queued lease's GPUs in the view may be those that are held for it.
-        let is_stopping = holder.placement.as_ref().is_some_and(|placement| placement.given_up)
+        let is_abandoned = holder.placement.as_ref().is_none_or(|placement| placement.given_up);
+        // A guaranteed lease's GPUs in the view may be those that are held for it, unless it yields to this one.
+        let is_stopping = is_abandoned
             && holder.devices_now() > 0
-            && !state.is_guaranteed(holder);
+            && (!state.is_guaranteed(holder) || request::yields_to(state, holder, now) == Some(lease.id()));
         if is_stopping || holder.end_reason().is_some() || taken.contains(&holder.id()) {
             leaving.push(holder.id());
-        } else if holder.keeps_placement() && holder.precedence().plan == Plan::Spot {
+        } else if !is_abandoned && holder.precedence().plan == Plan::Spot {
             spot.push(&**holder);
         } else if !state.borrowed(holder).is_empty() {
             borrowers.push(&**holder);
@@ -210,7 +211,11 @@ impl Scheduler {
             self.replan_at(next_ms);
         } else {
             pass.reclaim_plans += 1;
-            let planned = plan(&pass.cache.capacity.view, demand, &pass.reclaimed, stamp);
+            let plan_in = |view: &ClusterView| plan(view, demand, &pass.reclaimed, stamp);
+            let planned = plan_in(&pass.cache.capacity.view).or_else(|| {
+                let gaps = (!state.reservations.is_empty()).then(|| self.gap_view(pass, state, lease, stamp))?;
+                plan_in(&gaps)
+            });
             commands.extend(planned.iter().flat_map(|planned| planned.commands(state, lease, stamp)));
             self.reclaims.insert(lease.id(), (now_ms, planned));
             self.replan_at(now_ms + RECHECK_MS);
@@ -231,6 +236,7 @@ impl Scheduler {
         pass.take(lease.id(), demand.milli, &allocations);
         pass.reclaimed.extend(victims);
         self.stale.extend(allocations.iter().map(|part| part.node));
+        pass.reclaim_holds.push((lease.id(), allocations));
         commands.extend(reason);
         Some(commands)
     }

@@ -8,11 +8,12 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use holdfast_proto::billing::account::{Cause, Notice};
+use holdfast_proto::condition::Condition;
 use holdfast_proto::device::ModelName;
 use holdfast_proto::fields::Entity;
 use holdfast_proto::guarantee::{Gpus, RECLAIM_WAIT_DEFAULT};
 use holdfast_proto::id::{LeaseId, TenantId};
-use holdfast_proto::lease::{LeaseStatus, Plan};
+use holdfast_proto::lease::{LeaseStatus, Plan, ResourceRequest};
 use holdfast_proto::limits::SPOT_RUN_MS_MIN;
 use holdfast_proto::time::{Span, Timestamp};
 
@@ -181,6 +182,15 @@ impl State {
         waiters
     }
 
+    /// Whether a request could run on this one of its accepted models alone. Admission has checked that for its only one.
+    pub(super) fn suits(&self, model: &ModelName, request: &ResourceRequest, conditions: &[Condition]) -> bool {
+        let alone = || ResourceRequest {
+            models: vec![model.clone()],
+            ..request.clone()
+        };
+        request.models.len() == 1 || self.most_that_fits(&alone(), conditions) >= request.devices_min
+    }
+
     /// Returns the share that a lease needs, if `room` has it: its placement's GPUs, or GPUs of one model that it accepts.
     fn share_within(&self, lease: &Lease, room: &Gpus) -> Option<Gpus> {
         if !self.may_borrow(lease) {
@@ -199,11 +209,9 @@ impl State {
         let any = room
             .keys()
             .filter(|model| request.models.is_empty() && !self.is_other(model));
-        let model = request
-            .models
-            .iter()
-            .chain(any)
-            .find(|model| count(room, model) >= request.devices_min)?;
+        let model = request.models.iter().chain(any).find(|model| {
+            count(room, model) >= request.devices_min && self.suits(model, request, self.conditions_of(lease.id()))
+        })?;
         Some(Gpus::from([(
             model.clone(),
             wanted.max(request.devices_min).min(count(room, model)),

@@ -77,6 +77,7 @@ pub(super) fn check_refusal(state: &State, create: &CreateLease, conditions: &[C
     };
     let mut models = state.models();
     models.retain(|model| request.models.contains(model) || (request.models.is_empty() && !state.is_other(model)));
+    models.retain(|model| state.suits(model, request, conditions));
     match models
         .iter()
         .map(most_of)
@@ -148,11 +149,11 @@ fn affected_lenders(draft: &Draft) -> BTreeSet<TenantId> {
         | Event::LeaseEnding { .. } => event.lease(),
         _ => None,
     });
-    let tenants = leases.filter_map(|lease| Some(&state.leases.get(&lease)?.requested.tenant));
-    tenants
-        .filter(|tenant| !state.guarantees_of(tenant).is_empty())
-        .cloned()
-        .collect()
+    // A lease that was deep in the queue may have kept a share of a guarantee that is gone.
+    let is_lenders =
+        |lease: &&Arc<Lease>| !state.guarantees_of(&lease.requested.tenant).is_empty() || state.is_guaranteed(lease);
+    let leases = leases.filter_map(|lease| state.leases.get(&lease)).filter(is_lenders);
+    leases.map(|lease| lease.requested.tenant.clone()).collect()
 }
 
 /// Indexes a tenant's new guarantee. Returns it and all lenders, whose leases may now be on other lent models.

@@ -13,6 +13,7 @@ use holdfast_proto::preemption::{LEVEL, Preemption, RUN_MS_MAX, RUN_MS_MIN};
 use holdfast_proto::rejection::Rejection;
 use holdfast_proto::service::Eviction;
 use holdfast_proto::time::Span;
+use holdfast_proto::version::RELEASE_0_4;
 
 use super::super::draft::Draft;
 use super::super::state::Lease;
@@ -25,7 +26,9 @@ pub(super) fn preempt(draft: &mut Draft, id: LeaseId, epoch: Epoch, by: LeaseId)
     validate::cluster_version(draft.state().cluster.level, condition::LEVEL, "preemption")?;
     let (lease, preemptor) = (draft.lease(id)?, draft.lease(by)?);
     check_epoch(&lease, epoch)?;
-    if lease.requested.terms.plan != Plan::Spot || !lease.keeps_placement() {
+    // A gang that waits for a lost node still holds its other GPUs.
+    let has_gpus = lease.keeps_placement() || (draft.level() >= RELEASE_0_4 && lease.holds_placement());
+    if lease.requested.terms.plan != Plan::Spot || !has_gpus {
         return Err(wrong_state(
             &lease,
             "only a spot lease that has its devices gives them up",

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use holdfast_proto::checkpoint::{CheckpointChange, Chunk, Shard, ShardedCheckpoint};
 use holdfast_proto::displacement::{Cause, OutrankedCause};
 use holdfast_proto::preemption::Preemption;
+use holdfast_proto::reservation::{ReserveDevices, Window};
 use holdfast_storage::machine::invariant;
 use holdfast_storage::machine::state::Lease;
 use serde_json::{Value, json};
@@ -241,8 +242,14 @@ fn nothing_is_preempted_for_a_lease_that_would_still_not_fit() {
 
 #[test]
 fn a_borrower_that_waits_for_a_lost_node_gives_up_its_other_gpus() {
+    [Plan::OnDemand, Plan::Spot]
+        .into_iter()
+        .for_each(reclaim_after_a_node_loss);
+}
+
+fn reclaim_after_a_node_loss(plan: Plan) {
     let mut lab = Lab::new(&[1, 1], &[("blue", 1)]);
-    let borrower = lab.run("green", 2, saves);
+    let borrower = lab.run("green", 2, |create| create.terms.plan = plan);
     lab.cluster.wait(30, &mut lab.scheduler);
     lab.cluster.lose(NodeId(2));
     let lease = lab.submit("blue", 1, json!({}), plain);
@@ -257,6 +264,92 @@ fn a_borrower_that_waits_for_a_lost_node_gives_up_its_other_gpus() {
         exit,
     };
     lab.cluster.apply(Principal::Node(node), stopped).unwrap();
+    lab.pass(1);
+    assert!(lab.is_active(lease));
+}
+
+#[test]
+fn gpus_that_are_reserved_for_later_are_held_and_reclaimed_like_others() {
+    let mut lab = Lab::new(&[2], &[("blue", 2)]);
+    let (request, now) = (lab.cluster.lease_spec(2, None).request, Timestamp(lab.cluster.now_ms));
+    let (from, span) = (now.plus(Span::seconds(5 * 86_400)), Span::seconds(3_600));
+    let window = Window {
+        from,
+        until: from.plus(span),
+    };
+    let allocations = holdfast_scheduler::calendar::book(lab.cluster.state(), (&request, &[]), window, now).unwrap();
+    let (tenant, label) = (name("green"), None);
+    let reserve = ReserveDevices {
+        tenant,
+        label,
+        request,
+        from,
+        span,
+        allocations,
+    };
+    lab.cluster
+        .apply(operator(), Command::ReserveDevices(Box::new(reserve)))
+        .unwrap();
+    let borrower = lab.run("green", 1, saves);
+    let lease = lab.run("blue", 2, plain);
+    let late = lab.run("green", 1, |create| create.terms.duration = Span::seconds(600));
+    lab.pass(WAIT_S + 2);
+    assert!(lab.is_active(lease));
+    assert_eq!((lab.victims(), lab.lease(late).epoch), (vec![borrower], Epoch(0)));
+}
+
+#[test]
+fn a_hold_for_another_lease_delays_no_guaranteed_one() {
+    let mut lab = Lab::new(&[4, 4], &[("blue", 6), ("green", 2)]);
+    for zone in ["a", "b"] {
+        lab.run("blue", 1, |create| create.request.zones = vec![name(zone)]);
+    }
+    lab.run("blue", 4, |create| create.request.single_node = true);
+    let leases = ["a", "b"].map(|zone| lab.run("green", 1, |create| create.request.zones = vec![name(zone)]));
+    assert_eq!(leases.map(|lease| lab.is_active(lease)), [true; 2]);
+}
+
+#[test]
+fn an_elastic_borrower_keeps_only_its_share_whether_it_is_reclaimed_or_moves_first() {
+    for moves_first in [false, true] {
+        let mut lab = Lab::new(&[8], &[("blue", 4), ("green", 2)]);
+        let bystander = lab.run("green", 1, plain);
+        let elastic = lab.run("green", 1, |create| {
+            (create.request.devices_max, create.workload.checkpoints) = (7, true)
+        });
+        let lease = lab.run("blue", 4, plain);
+        if moves_first {
+            lab.cluster
+                .apply(
+                    operator(),
+                    Command::MigrateLease {
+                        lease: elastic,
+                        from: None,
+                    },
+                )
+                .unwrap();
+        }
+        lab.pass(if moves_first { 2 } else { WAIT_S + 3 });
+        assert_eq!(
+            [lease, bystander, elastic].map(|lease| lab.is_active(lease)),
+            [true; 3],
+            "{moves_first}"
+        );
+    }
+}
+
+#[test]
+fn a_share_is_of_a_model_that_meets_the_constraints() {
+    let mut lab = Lab::new(&[1], &[("blue", 1)]);
+    lab.cluster.join(2, "b", 1, "h100");
+    let fields = serde_json::from_value(json!({"guarantees": {"h100": 1}})).unwrap();
+    let (tenant, quota) = (name("blue"), Quota { devices_max: 10 });
+    lab.cluster
+        .apply(operator(), Command::SetTenant { tenant, quota }.with_fields(fields))
+        .unwrap();
+    let lease = lab.submit("blue", 1, json!({"no_borrow": true}), |create| {
+        create.request.zones = vec![name("b")]
+    });
     lab.pass(1);
     assert!(lab.is_active(lease));
 }
