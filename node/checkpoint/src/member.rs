@@ -32,7 +32,6 @@ use crate::context::{Context, is_current, is_ready};
 use crate::error::{Error, Result};
 use crate::platform::End;
 use crate::platform::flusher::{self, journal};
-use crate::record::Record;
 use crate::scan::{Entry, Listing, Live, Saved, Scanner};
 use crate::store::Pin;
 use crate::store::claim::Claim;
@@ -226,10 +225,7 @@ impl Member {
     }
 
     fn with_scanner<T>(&self, work: impl FnOnce(&mut Scanner) -> T) -> T {
-        work(
-            lock(&self.scanner)
-                .get_or_insert_with(|| Scanner::new(Record::load(&*self.context.disk, &self.run), self.started_ms)),
-        )
+        work(lock(&self.scanner).get_or_insert_with(|| Scanner::new(self.load_record(), self.started_ms)))
     }
 
     /// Scans the directory as it is now. Blocks.
@@ -384,7 +380,7 @@ impl Member {
             Some((last, stamps, carried, _)) if last == round => (stamps, carried),
             // This rank has no shard in the committed round.
             _ => {
-                self.sync(Some(Vec::new()), Some(Digest::default()));
+                self.sync(Some(Vec::new()), Some(Default::default()));
                 Default::default()
             }
         };

@@ -10,7 +10,7 @@ use crate::error::{Error, Result};
 
 pub(crate) const NAME: &str = "checkpoints.json";
 /// Twice the largest listing.
-const BYTES_MAX: u64 = 128 << 20;
+pub(crate) const BYTES_MAX: u64 = 128 << 20;
 
 /// Where a file's content came from.
 #[derive(
@@ -26,7 +26,7 @@ pub enum Origin {
 }
 
 /// The change stamp of each restored or committed file, by path.
-#[derive(Debug, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(crate) struct Record {
     pub(crate) restored: BTreeMap<String, (u64, Origin)>,
     pub(crate) committed: BTreeMap<String, u64>,

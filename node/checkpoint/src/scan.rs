@@ -291,7 +291,13 @@ impl Scanner {
     }
 
     /// Records the stamps of a checkpoint that was planned from the last scan. The `carried` paths kept their versions.
-    pub(crate) fn commit(&mut self, mut stamps: BTreeMap<String, u64>, carried: &[String]) {
+    pub(crate) fn commit(&mut self, stamps: BTreeMap<String, u64>, carried: &[String]) {
+        self.record = self.record_after(stamps, carried);
+    }
+
+    /// Returns the record as [`Self::commit`] would leave it.
+    pub(crate) fn record_after(&self, mut stamps: BTreeMap<String, u64>, carried: &[String]) -> Record {
+        let mut record = self.record.clone();
         let Record {
             committed,
             restored,
@@ -299,7 +305,7 @@ impl Scanner {
             tails,
             open,
             ..
-        } = &mut self.record;
+        } = &mut record;
         let finished_bytes = |(path, stamp): (&String, &u64)| {
             let Entry {
                 stat, age, incidental, ..
@@ -320,5 +326,6 @@ impl Scanner {
         }
         (*committed, *finished, *tails) = (stamps, sizes, ends);
         restored.retain(|path, _| self.tracked.contains_key(path));
+        record
     }
 }

@@ -1,7 +1,8 @@
 //! Keeps a run's directory at least as new on its disk as the newest checkpoint, so that it can win after a power loss.
 //!
 //! A marker beside the directory names the shards up to which it is synced. Without a current marker, a restart uses the
-//! checkpoint.
+//! checkpoint. The marker ends with the record that the next commit will leave, since the record itself is saved only
+//! after the commit.
 
 use std::collections::HashSet;
 use std::io;
@@ -18,7 +19,7 @@ use crate::names;
 use crate::platform::flusher::Flusher;
 use crate::platform::flusher::journal::{self, Flush};
 use crate::platform::{Kind, SYNCED_SINGLY_MAX};
-use crate::record::{Record, read_part};
+use crate::record::{BYTES_MAX, Record, read_part};
 use crate::scan::{Age, Listing, Saved};
 
 const MARKER_FILE: &str = "checkpoints.synced";
@@ -55,6 +56,25 @@ impl Member {
         marker.is_ok_and(|marker| is_current(read_part(&*marker, 0, MARKER_BYTES)))
             // Disk pressure may have evicted it.
             && disk.list(&self.run.join(CHECKPOINTS_DIR)).is_ok()
+    }
+
+    /// Loads the run's record, with a commit that a crash has kept from it. Otherwise that checkpoint's files would
+    /// seem new, and what the job had not yet deleted of them would pass for a whole save. Blocks.
+    pub(super) fn load_record(&self) -> Record {
+        let (disk, mut record) = (&*self.context.disk, Record::load(&*self.context.disk, &self.run));
+        let marker = disk.open_beneath(&self.run, MARKER_FILE);
+        let marker = marker.map_or_else(|_| Vec::new(), |marker| read_part(&*marker, 0, BYTES_MAX));
+        if let Some((head, text)) = marker.split_at_checked(MARKER_BYTES as usize)
+            && head.as_chunks().0.get(1) == Some(&self.newest_root().0)
+            && let Ok(next) = serde_json::from_slice::<Record>(text)
+            && next.committed != record.committed
+        {
+            (record.committed, record.finished) = (next.committed, next.finished);
+            (record.tails, record.open) = (next.tails, next.open);
+            // On a full disk it stays stale, and this run has it in memory.
+            let _ = record.save(disk, &self.run);
+        }
+        record
     }
 
     /// Identifies this rank's shard in the newest checkpoint, or the lack of one.
@@ -110,7 +130,9 @@ impl Member {
     pub(super) async fn sync_capture(self: &Arc<Self>) {
         let this = self.clone();
         let start = move || {
-            let (_, stamps, _, root) = lock(&this.stamps).clone()?;
+            let (_, stamps, carried, root) = lock(&this.stamps).clone()?;
+            let mut next = this.with_scanner(|scanner| scanner.record_after(stamps.clone(), &carried));
+            next.restored.clear();
             let mut changed: Vec<_> = this.with_scanner(|scanner| {
                 // The first sync of a run covers its restored files.
                 let Record {
@@ -130,7 +152,7 @@ impl Member {
                     .filter(|stat| verdicts.get(&stat.stamp) < Some(&Flush::Closed));
                 changed = unsynced.map(|stat| stat.path).collect();
             }
-            Some(this.sync(Some(changed), Some(root)))
+            Some(this.sync(Some(changed), Some((root, serde_json::to_vec(&next).ok()?))))
         };
         if let Some(done) = self.context.runtime.blocking(start).await {
             self.context.runtime.timeout(AWAITED_MS_MAX, done).await;
@@ -138,15 +160,20 @@ impl Member {
     }
 
     /// In the background, syncs these files, or else all. Then marks the directory as synced up to the newest checkpoint,
-    /// and to the shard that is about to follow it.
-    pub(super) fn sync(self: &Arc<Self>, paths: Option<Vec<String>>, next: Option<Digest>) -> oneshot::Receiver<()> {
+    /// and to the shard that is about to follow it, which comes with its record.
+    pub(super) fn sync(
+        self: &Arc<Self>,
+        paths: Option<Vec<String>>,
+        next: Option<(Digest, Vec<u8>)>,
+    ) -> oneshot::Receiver<()> {
         let (this, (sender, done)) = (self.clone(), oneshot::channel());
         let newest = self.newest_root();
         self.context.runtime.spawn(async move {
             // In order, because each covers only the changes since the one before.
             let mut is_intact = this.syncing.lock().await;
             let (run, paths) = (this.run.clone(), paths.filter(|_| *is_intact));
-            let marker = this.marker(newest, next.unwrap_or(newest));
+            let (next, record) = next.unwrap_or((newest, Vec::new()));
+            let marker = [this.marker(newest, next), record].concat();
             let sync = move |context: &Context| {
                 context.platform.sync(&run, paths.as_deref())?;
                 context.disk.replace(&run.join(MARKER_FILE), &marker)
