@@ -41,6 +41,7 @@ use crate::subscription::SubscriptionKey;
 use crate::time::{Span, Timestamp};
 use crate::topology::Topology;
 use crate::version;
+use crate::volume::shared::SharedRoot;
 use crate::volume::{Mount, Volume, VolumeName, VolumeStatus};
 use crate::webhook::RetiredSecret;
 
@@ -329,6 +330,8 @@ fields! {
     guaranteed: BTreeMap<Name, u32> = version::RELEASE_0_4;
     /// Lease: it waits for room in its tenant's guarantee instead of borrowing.
     no_borrow: bool = version::RELEASE_0_4;
+    /// Cluster: its shared roots.
+    shared_roots: BTreeMap<Name, SharedRoot> = version::RELEASE_0_4;
 }
 
 impl Fields {
@@ -372,7 +375,11 @@ impl Fields {
         let paths = self.host.iter().flat_map(|host| &host.blocked_paths);
         let imex = self.host.iter().flat_map(|host| host.imex_channels);
         let nvlink = self.host.iter().flat_map(|host| &host.nvlink_domain);
+        let checked = self.host.iter().flat_map(|host| &host.mounts);
+        let shared = self.mounts.iter().flatten().flat_map(|mount| mount.access);
         versions
+            .chain(checked.map(|_| version::RELEASE_0_4))
+            .chain(shared.map(|_| version::RELEASE_0_4))
             .chain(nvlink.map(|_| version::RELEASE_0_4))
             .chain(imex.map(|_| version::RELEASE_0_4))
             .chain(paths.map(|_| version::RELEASE_0_4))

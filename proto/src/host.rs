@@ -1,5 +1,7 @@
 //! Host details that a node reports in addition to its inventory.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 
 use crate::id::{DeviceId, TenantId};
@@ -65,7 +67,15 @@ pub struct HostReport {
     /// [`crate::version::RELEASE_0_4`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub nvlink_domain: Option<String>,
+    /// The host paths and the directories of shared roots that it has or has had, each with the reason, if any, why it
+    /// cannot be used now. From cluster version [`crate::version::RELEASE_0_4`].
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub mounts: BTreeMap<String, Option<String>>,
 }
+
+/// The reason in [`HostReport::mounts`] for a path whose file system is absent.
+#[doc(hidden)]
+pub const NOT_MOUNTED: &str = "is not mounted";
 
 /// The most leases in [`HostReport::died_handling`].
 pub const DIED_HANDLING_MAX: usize = 256;

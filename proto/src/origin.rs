@@ -13,6 +13,7 @@ use crate::service::ServiceAction;
 use crate::setting::Setting;
 use crate::tenant::{Principal, Role};
 use crate::volume::VolumeAction;
+use crate::volume::shared::RootAction;
 
 /// The principals that may issue a command.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -167,6 +168,9 @@ fn allowed_for_setting(setting: &Setting) -> Allowed<'_> {
         }
         Setting::Volume(_, action) if let VolumeAction::Report(copy, _) = &**action => Allowed::Node(copy.node),
         Setting::Volume(_, action) if let VolumeAction::ReportMirror(node, ..) = &**action => Allowed::Node(*node),
+        Setting::Volume(_, action) if let VolumeAction::Measure(size) = &**action => Allowed::Node(size.node),
+        Setting::SharedRoot(_, action) if let RootAction::Purged(node, _) = **action => Allowed::Node(node),
+        Setting::SharedRoot(..) => Allowed::Operator,
         Setting::Volume(volume, _) => Allowed::TenantOf(&volume.tenant),
         Setting::Customer(action) => allowed_for_customer(action),
         Setting::Reports(..) => Allowed::Voter,

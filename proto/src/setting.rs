@@ -18,6 +18,7 @@ use crate::node_lease::NodeLeaseAction;
 use crate::tenant::AccessToken;
 use crate::time::Span;
 use crate::topology::Topology;
+use crate::volume::shared::RootAction;
 use crate::volume::{VolumeAction, VolumeName};
 
 /// Largest secret. It must fit in one environment variable, which Linux limits to 128 KiB.
@@ -124,6 +125,8 @@ pub enum Setting {
     Standby(LeaseId, Epoch, Vec<NodeId>),
     /// Replaces the levels of the network.
     Topology(Box<Topology>),
+    /// A command about a shared root.
+    SharedRoot(Name, Box<RootAction>),
 }
 
 archive_as_json!(Setting, json_archive::exact);

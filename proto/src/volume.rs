@@ -7,6 +7,8 @@
 //! Stored as optional fields (see [`crate::fields`]): append members only, and skip them while unset.
 
 mod action;
+#[doc(hidden)]
+pub mod shared;
 mod unpaid;
 
 use std::fmt;
@@ -14,6 +16,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 pub use self::action::{NewSnapshot, SaveReport, VolumeAction, VolumeProblem, VolumeSource};
+use self::shared::{SharedAccess, SharedVolume};
 pub use self::unpaid::{KEEP_UNPAID, Unpaid, UnpaidNotice, UnpaidStage};
 use crate::failover::Interruption;
 use crate::id::{Fence, LeaseId, Name, NodeId, ProjectId, TenantId};
@@ -128,6 +131,9 @@ pub struct Volume {
     /// The other images that its snapshots are layered on.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub other_images: Vec<OtherImage>,
+    /// Set if its files are on a shared root instead of in snapshots.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub on_root: Option<SharedVolume>,
 }
 
 /// The last change of a workspace's name.
@@ -271,6 +277,9 @@ pub struct VolumeStatus {
     /// The last time that a workspace lost its processes, until its next start.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub interruption: Option<Interruption>,
+    /// The size of a shared volume, once it has been measured.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub measured_bytes: Option<u64>,
 }
 
 /// The state of a volume's copy in a bucket.
@@ -307,6 +316,9 @@ pub struct Mount {
     /// The snapshot that a reader gets at every start. The state machine sets it to the one that is current at the request.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub snapshot: Option<u64>,
+    /// Set for a shared volume. It has no working copy, so the log never makes its mounts `writable`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub access: Option<SharedAccess>,
 }
 
 impl Mount {
@@ -319,7 +331,25 @@ impl Mount {
             target,
             writable,
             snapshot: None,
+            access: None,
         }
+    }
+
+    /// Builds a request for a shared volume.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn shared(name: Name, target: String, access: SharedAccess) -> Self {
+        Self {
+            access: Some(access),
+            ..Self::new(VolumeKind::Volume, name, target, false)
+        }
+    }
+
+    /// Whether the workload may change the files, alone or beside others.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn may_write(&self) -> bool {
+        self.writable || self.access.is_some_and(|access| access != SharedAccess::Read)
     }
 
     /// Whether it supplies the workload's image layer, home and working directory.

@@ -1,5 +1,5 @@
 # shellcheck shell=bash
-# Host checks on cgroup v2, systemd and Soft-RoCE, in a QEMU guest with Debian's kernel. Needs root on Debian 12.
+# Host checks on cgroup v2, systemd, NFS and Soft-RoCE, in a QEMU guest with Debian's kernel. Needs root on Debian 12.
 # The guest installs the Debian package of $HOLDFAST and the holdfast-chaos beside it.
 # VM_CHECKS="service reboot" runs only those checks of vm/checks.sh. The rdma check needs a build with `--features rdma`.
 
@@ -18,7 +18,7 @@ fi
 # Kept after a failure: it holds the guest's console.
 share=$(mktemp -d "$CACHE/vm-run.XXXXXX")
 cp "$(deploy/package.sh "$HOLDFAST" "$HOLDFAST-chaos")" "$share/holdfast.deb"
-cp deploy/holdfast.service chaos/e2e/vm/{node,job,rdma,package,protection}.sh "$share"
+cp deploy/holdfast.service chaos/e2e/vm/{node,job,rdma,package,protection,nfs}.sh "$share"
 strip -o "$share/holdfast-released" "$HOLDFAST_RELEASED"
 echo "${VM_CHECKS-}" >"$share/selected"
 VM_TIMEOUT=${VM_TIMEOUT:-3600} "$machine" run "$image" "$share" chaos/e2e/vm/checks.sh

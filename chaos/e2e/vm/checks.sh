@@ -9,6 +9,8 @@ source /share/rdma.sh
 source /share/package.sh
 # shellcheck source=chaos/e2e/vm/protection.sh
 source /share/protection.sh
+# shellcheck source=chaos/e2e/vm/nfs.sh
+source /share/nfs.sh
 pending=/var/tmp/pending
 behind_shell=(bash -c 'workload; echo finished')
 
@@ -236,7 +238,7 @@ if [[ ! -e $pending ]]; then
     (umask 077 && fallocate -l 256M /swap && mkswap -q /swap && swapon /swap)
     checks=$(<selected)
     all='rdma rdma_sandbox root_shell user_without_manager own_cgroup user_with_manager older_unit sandbox service scope_stopped'
-    all+=' xfs_quotas ext4_quotas memory_pressure inheritance raft_disk reboot join_service without_package'
+    all+=' xfs_quotas ext4_quotas nfs memory_pressure inheritance raft_disk reboot join_service without_package'
     xargs -n 1 <<<"${checks:-$all}" >"$pending"
 fi
 cd /

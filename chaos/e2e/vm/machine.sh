@@ -19,7 +19,7 @@ build() {
     chmod 755 "$work"
     root=$work/root
     local packages=systemd,systemd-sysv,udev,dbus,dbus-user-session,libpam-systemd,kmod,procps,iproute2,iputils-ping,busybox-static,jq,e2fsprogs,xfsprogs
-    packages+=,runc,crun,slirp4netns,nftables,skopeo,umoci,bpftool,ibverbs-providers,ibverbs-utils,rdmacm-utils,perftest${VM_PACKAGES:+,$VM_PACKAGES}
+    packages+=,runc,crun,slirp4netns,nftables,skopeo,umoci,bpftool,ibverbs-providers,ibverbs-utils,rdmacm-utils,perftest,nfs-kernel-server${VM_PACKAGES:+,$VM_PACKAGES}
 
     # The host's own Debian sources, so that the host's programs run in the guest.
     # shellcheck disable=SC2016

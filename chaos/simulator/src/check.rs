@@ -20,6 +20,7 @@ pub mod linearize;
 pub mod liveness;
 pub(crate) mod money;
 pub mod occupancy;
+mod reclaims;
 pub mod registers;
 pub mod renewals;
 mod shards;
@@ -332,6 +333,7 @@ impl Default for Checkers {
             Box::new(floor::Floor::default()),
             Box::new(time::Time::default()),
             Box::new(grants::Grants::default()),
+            Box::new(reclaims::Reclaims::default()),
             Box::new(sweeps::Sweeps::default()),
             Box::new(liveness::LeaseLiveness::default()),
             Box::new(checkpoints::CheckpointDurability::default()),

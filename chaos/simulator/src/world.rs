@@ -199,8 +199,6 @@ const RENTERS_PER_1000: u64 = 300;
 const CUSTOMERS_PER_1000: u64 = 200;
 /// Share of runs with a cheating customer and price changes.
 const CHEATERS_PER_1000: u64 = 300;
-/// Share of runs with guarantees and a network topology.
-const LABS_PER_1000: u64 = 150;
 
 async fn run_world(options: Options, plan: Plan, judge: Judge) -> WorldResult {
     // A mutant's targeted plan relies on fixed voter indexes.
@@ -296,7 +294,7 @@ fn start_clients(cluster: &Cluster, count: u64) -> Vec<runtime::JoinHandle<()>> 
     if count > 0 && cluster.mutant.is_none() && runtime::stream("cheaters", &[]).chance(CHEATERS_PER_1000) {
         clients.push(runtime::spawn_on(Host::WORLD, cheater::run(cluster.clone())));
     }
-    if count > 0 && cluster.mutant.is_none() && runtime::stream("labs", &[]).chance(LABS_PER_1000) {
+    if count > 0 && lab::is_enabled(cluster) {
         clients.push(runtime::spawn_on(Host::WORLD, lab::run(cluster.clone())));
     }
     for (number, interval_ms_max) in SUBSCRIBERS {

@@ -184,6 +184,7 @@ impl ArchivedLease {
             next_rate: None,
             guaranteed: false,
             reclaimable_from_ms: None,
+            mount_problem: None,
             isolation: requested.terms.isolation,
             cap_micros: requested.terms.cap_micros,
             currency: currency_of(state, requested.tariff),

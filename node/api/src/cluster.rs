@@ -33,6 +33,7 @@ pub async fn status(State(api): State<Api>, caller: Caller, reading: Reading) ->
         status.warnings.extend(replica_warnings(&reading.state));
         status.warnings.extend(launch_warning(&reading.state));
         status.warnings.extend(path_warning(&reading.state));
+        status.warnings.extend(mount_warnings(&reading.state));
         status.warnings.extend(disk_warning(&api, &reading.state).await);
         status.warnings.extend(quarantine_warning(&reading.state));
         status.warnings.extend(drained_quorum_warning(&reading.state));
@@ -145,6 +146,31 @@ fn path_warning(state: &Machine) -> Option<ClusterWarning> {
         code: "paths-blocked".to_owned(),
         message: format!("{paths}; such jobs avoid those pairs of nodes until the network is repaired"),
     })
+}
+
+fn mount_warnings(state: &Machine) -> Vec<ClusterWarning> {
+    let mut nodes = std::collections::BTreeMap::<_, std::collections::BTreeSet<_>>::new();
+    for node in state.present_nodes().filter(|node| node.status == NodeStatus::Ready) {
+        let mounts = state.host_of(node.spec.node).into_iter().flat_map(|host| &host.mounts);
+        for problem in mounts.filter_map(|(path, problem)| Some((path, problem.as_ref()?))) {
+            nodes.entry(problem).or_default().insert(&node.spec.label);
+        }
+    }
+    let roots = state.shared_roots().values();
+    let unreported = roots.filter(|root| nodes.keys().all(|(path, _)| **path != root.directory()));
+    let unoffered = Vec::from_iter(unreported.filter_map(|root| crate::shared_root::unavailable(state, root)));
+    let failing = nodes.into_iter().filter_map(|((path, problem), nodes)| {
+        Some(format!(
+            "{} {problem} on {}",
+            state.describe_mount(path),
+            abbreviated_list(nodes)?
+        ))
+    });
+    let warning = |text| ClusterWarning {
+        code: "mounts-unavailable".to_owned(),
+        message: format!("{text}; workloads that use it start elsewhere or wait"),
+    };
+    unoffered.into_iter().chain(failing).map(warning).collect()
 }
 
 fn drained_quorum_warning(state: &Machine) -> Option<ClusterWarning> {

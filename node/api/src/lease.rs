@@ -353,7 +353,7 @@ pub fn view(state: &Machine, lease: &Lease, now: Timestamp) -> LeaseView {
     let placement = lease.placement.as_ref();
     let members = placement.into_iter().flat_map(|placement| &placement.members);
     let ownership = state.ownership(&Entity::Lease(lease.id()));
-    let fields = state.lease_fields(lease.id());
+    let (fields, checked) = (state.lease_fields(lease.id()), state.checks_passed(devices(lease)));
     let view = LeaseView {
         owner: ownership.owner.map(str::to_owned),
         shared: ownership.is_shared,
@@ -392,6 +392,7 @@ pub fn view(state: &Machine, lease: &Lease, now: Timestamp) -> LeaseView {
         next_rate: state.next_rate(lease).map(|(from, rate)| NextRate::new(from.0, rate)),
         guaranteed: state.is_guaranteed(lease),
         reclaimable_from_ms: state.reclaimable_from(lease).map(|from| from.0),
+        mount_problem: state.mount_problem_of(lease),
         isolation: requested.terms.isolation,
         cap_micros: requested.terms.cap_micros,
         currency: currency_of(state, requested.tariff),
@@ -407,7 +408,7 @@ pub fn view(state: &Machine, lease: &Lease, now: Timestamp) -> LeaseView {
         checkpoint_step: lease.checkpoints.last().map(|checkpoint| checkpoint.step),
         failover: failover(state, lease, now),
         job: state.job_of(lease.id()).cloned(),
-        mounts: state.mounts_of(lease.id()).to_vec(),
+        mounts: crate::volume::shown(state.mounts_of(lease.id())),
         progress: state.lease_fields(lease.id()).progress.clone(),
         stall: stall(state, lease),
         failover_after_ms: Some(state.failover_after(lease).0).filter(|ms| *ms > 0 && !lease.status.is_ended()),
@@ -415,10 +416,7 @@ pub fn view(state: &Machine, lease: &Lease, now: Timestamp) -> LeaseView {
         standby: standby(state, lease),
         drain_deadline_ms: drain_deadline(state, lease),
         goodput: None,
-        gpus_checked_ms: state
-            .checks_passed(devices(lease))
-            .filter(|_| lease.keeps_placement())
-            .map(|at| at.0),
+        gpus_checked_ms: checked.filter(|_| lease.keeps_placement()).map(|at| at.0),
     };
     array::view::with_totals(state, fields, now, view)
 }

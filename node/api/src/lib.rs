@@ -85,6 +85,7 @@ mod secret;
 pub mod server;
 mod service;
 mod session;
+mod shared_root;
 #[doc(hidden)]
 pub mod sign_in;
 pub mod source;

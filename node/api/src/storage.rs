@@ -75,7 +75,7 @@ pub(crate) async fn show(
     view.volumes.extend(volumes.map(|volume| VolumeStorage {
         kind: volume.name.kind,
         name: volume.name.name.clone(),
-        snapshot_bytes: state.snapshot_bytes(volume.files),
+        snapshot_bytes: state.volume_bytes(volume),
         upload_bytes: volume.files.uploads.iter().map(|archive| archive.bytes).sum(),
     }));
     view.leases = rows(state, sets);

@@ -1,6 +1,7 @@
 //! Helpers for requests about workspaces, volumes and saved images: names, mounts and fresh snapshots.
 
 use std::collections::BTreeMap;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,10 +13,12 @@ use holdfast_client::wire::workspace::{SNAPSHOT_PENDING, WorkspaceStart};
 use holdfast_proto::fields::{Entity, Fields};
 use holdfast_proto::id::{LeaseId, Name, NodeId, RequestId, TenantId};
 use holdfast_proto::image::Image;
+use holdfast_proto::job::Output;
 use holdfast_proto::lease::{LeaseKind, Spread};
 use holdfast_proto::rejection::Rejection;
 use holdfast_proto::tenant::Role;
 use holdfast_proto::time::{Span, Timestamp};
+use holdfast_proto::volume::shared::SharedAccess;
 use holdfast_proto::volume::{Mount, Volume, VolumeAction, VolumeKind, VolumeName};
 use holdfast_storage::machine::State;
 use holdfast_storage::machine::state::RequestName;
@@ -254,7 +257,8 @@ pub(crate) async fn sync_mounts(
     tenant: &TenantId,
     fields: &Fields,
 ) -> Result<(), Failure> {
-    let read = fields.mounts.iter().flatten().filter(|mount| !mount.writable);
+    let read = fields.mounts.iter().flatten();
+    let read = read.filter(|mount| !mount.writable && mount.access.is_none());
     let names: Vec<_> = read.map(|mount| mount.of(tenant)).collect();
     try_join_all(names.iter().map(|name| sync(api, caller, request, name)))
         .await
@@ -327,18 +331,35 @@ pub(crate) fn take_mounts(
             Failure::bad_request("invalid field `job.volumes`: `source` must be a volume's name or an absolute path")
         };
         let name: Name = named.source.parse().map_err(invalid)?;
-        let writable = named
-            .writable
-            .unwrap_or(!spans_nodes && order.kind != LeaseKind::Service);
-        let mount = Mount::new(VolumeKind::Volume, name, named.target, writable);
-        find_usable(state, user, &mount.of(tenant))?;
+        let volume = find_usable(state, user, &VolumeName::new(tenant, VolumeKind::Volume, &name))?;
+        let mount = match (&volume.record.on_root, named.writable) {
+            (Some(_), Some(false)) => Mount::shared(name, named.target, SharedAccess::Read),
+            (Some(_), _) => Mount::shared(name, named.target, SharedAccess::Write),
+            (None, writable) => {
+                let writable = writable.unwrap_or(!spans_nodes && order.kind != LeaseKind::Service);
+                Mount::new(VolumeKind::Volume, name, named.target, writable)
+            }
+        };
         if mounts.iter().any(|other| !other.is_root() && other.name == mount.name) {
             return Err(Failure::bad_request(format!(
                 "invalid field `job.volumes`: volume {} is mounted twice",
                 mount.name
             )));
         }
-        order.single_node |= writable && !spans_nodes;
+        let is_on_it = |output: &&Output| Path::new("/workspace").join(&output.path).starts_with(&mount.target);
+        if let Some(output) = order
+            .job
+            .outputs
+            .iter()
+            .filter(|_| mount.access.is_some())
+            .find(is_on_it)
+        {
+            return Err(Failure::bad_request(format!(
+                "invalid field `job.outputs`: {} is on shared volume {}, which keeps it; leave that output out",
+                output.path, mount.name
+            )));
+        }
+        order.single_node |= mount.writable && !spans_nodes;
         mounts.push(mount);
     }
     let mut fields = Fields::default();
@@ -349,7 +370,7 @@ pub(crate) fn take_mounts(
 /// The inverse of [`take_mounts`], for a lease that has no workspace.
 pub(crate) fn put_mounts(order: &mut LeaseOrder, mounts: &[Mount]) {
     for mount in mounts {
-        let (name, target, writable) = (mount.name.to_string(), mount.target.clone(), Some(mount.writable));
+        let (name, target, writable) = (mount.name.to_string(), mount.target.clone(), Some(mount.may_write()));
         match mount.is_root() {
             true => {
                 order.job.image = Some(Image {
@@ -364,4 +385,11 @@ pub(crate) fn put_mounts(order: &mut LeaseOrder, mounts: &[Mount]) {
             }),
         }
     }
+}
+
+/// Returns mounts as a lease's view has them: each that the workload may change is `writable`.
+pub(crate) fn shown(mounts: &[Mount]) -> Vec<Mount> {
+    let mut shown = mounts.to_vec();
+    shown.iter_mut().for_each(|mount| mount.writable = mount.may_write());
+    shown
 }

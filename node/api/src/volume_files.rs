@@ -1,6 +1,7 @@
 //! The files of a volume or a workspace without a lease: downloads, uploads and mirrors.
 
 pub(crate) mod mirror;
+mod shared;
 mod upload;
 
 use std::time::Duration;
@@ -8,6 +9,7 @@ use std::time::Duration;
 use axum::body::Body;
 use axum::extract::{Query, Request, State};
 use axum::http::header::CONTENT_TYPE;
+use axum::http::{HeaderMap, Uri};
 use axum::response::{IntoResponse, Response};
 use holdfast_client::wire::FORWARDED;
 use holdfast_client::wire::problem::code;
@@ -39,6 +41,18 @@ pub(crate) struct FileQuery {
     hard_links: bool,
 }
 
+/// Finds the volume of a request. One that a node has forwarded names it by its ID.
+fn find<'a>(
+    state: &'a Machine,
+    caller: &Caller,
+    name: &VolumeName,
+    headers: &HeaderMap,
+) -> Result<VolumeRef<'a>, Failure> {
+    let id = name.name.as_str().parse().ok().filter(|_| grant::is_present(headers));
+    let by_id = id.and_then(|id| state.volume_by_id(id));
+    (by_id.filter(|volume| caller.sees_volume(state, volume.name))).map_or_else(|| find_for(state, caller, name), Ok)
+}
+
 /// Downloads a file or directory of a snapshot, as a tar archive whose one top-level entry it is.
 ///
 /// While a lease writes, first `POST` to `snapshots` to get its latest changes. After a directory of a workspace's image follows a
@@ -56,10 +70,12 @@ pub(crate) async fn download(
     reading: Reading,
     Target(name): Target,
     Query(query): Query<FileQuery>,
+    uri: Uri,
+    headers: HeaderMap,
 ) -> Result<Response, Failure> {
     let (slot, volume) = (
         api.admit_download(&api.party(&caller))?,
-        find_for(&reading.state, &caller, &name)?,
+        find(&reading.state, &caller, &name, &headers)?,
     );
     if let Some(id) = query.snapshot.filter(|id| volume.snapshot(*id).is_none()) {
         return Err(Failure::rejected(
@@ -73,7 +89,10 @@ pub(crate) async fn download(
         path: query.path,
         hard_links: query.hard_links,
     };
-    let body = Body::from_stream(api.jobs()?.clone().read_volume(path).await?);
+    let body = match shared::download(&api, (&reading.state, volume), (&uri, &headers)).await? {
+        Some(body) => body,
+        None => Body::from_stream(api.jobs()?.clone().read_volume(path).await?),
+    };
     Ok((axum::Extension(slot), [(CONTENT_TYPE, "application/x-tar")], body).into_response())
 }
 
@@ -87,6 +106,8 @@ pub(crate) struct ImportQuery {
 }
 
 /// Opens a WebSocket that makes a new current snapshot, from an upload or from a mirror. No lease may be writing.
+///
+/// A shared volume has no snapshots: it gets each file as that arrives, beside any other writer.
 ///
 /// Messages are those of a lease's `connect`. For an upload, the client sends `{"put": "PATH"}`, a tar archive on stream 0, and then
 /// `{"exit": 0}`, without which nothing changes. For a mirror it sends nothing, and gets progress on stream 2 and a summary on
@@ -107,16 +128,13 @@ pub(crate) async fn import(
     mut request: Request,
 ) -> Result<Response, Failure> {
     let (slot, state, bytes) = (api.admit_stream(&api.party(&caller))?, &reading.state, query.bytes);
+    let found = find(state, &caller, &name, request.headers());
+    if let Some(volume) = found.as_ref().ok().filter(|volume| volume.record.on_root.is_some()) {
+        return shared::upload((api, caller, slot), (state, *volume), &query, request).await;
+    }
     if grant::is_present(request.headers()) {
-        // A forwarded import. The client-facing node addresses the volume by ID, and commits the snapshot that this
-        // node builds.
-        let volume = state
-            .volume_by_id(name.name.as_str().parse()?)
-            .filter(|volume| caller.sees_volume(state, volume.name));
-        let (volume, jobs) = (
-            volume.map_or_else(|| find_for(state, &caller, &name), Ok)?.id(),
-            api.jobs()?.clone(),
-        );
+        // A forwarded import. The client-facing node commits the snapshot that this node builds.
+        let (volume, jobs) = (found?.id(), api.jobs()?.clone());
         let build =
             move |input, output| async move { Ok(jobs.write_volume(volume, bytes, input, output).await.map(|()| 0)?) };
         return accept(api, caller, request, slot, build).await;
@@ -135,7 +153,7 @@ pub(crate) async fn import(
             };
             dry_run(&api, &caller, state, create.on(name.clone())).map(|()| None)?
         }
-        (_, false) => Some(find_for(state, &caller, &name)?),
+        (_, false) => Some(found?),
     };
     volume.map_or(Ok(()), |volume| check_writable(&api, &caller, state, volume))?;
     // An upload would silently discard the unsaved files that a lost node may still recover.

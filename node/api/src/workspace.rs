@@ -14,7 +14,7 @@ use holdfast_client::wire::workspace::{
     WorkspaceList, WorkspaceStart,
 };
 use holdfast_proto::fields::Entity;
-use holdfast_proto::id::{RequestId, TenantId};
+use holdfast_proto::id::{Name, RequestId, TenantId};
 use holdfast_proto::volume::{VolumeAction, VolumeKind, VolumeName, VolumeSource};
 use serde::Deserialize;
 
@@ -94,22 +94,48 @@ pub(crate) async fn list_images(State(api): State<Api>, caller: Caller, reading:
     reading.respond(&SavedImageList { images })
 }
 
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct CreateQuery {
+    tenant: Option<TenantId>,
+    #[serde(default)]
+    shared: bool,
+    root: Option<Name>,
+    #[serde(default)]
+    home: bool,
+}
+
 /// Creates an empty volume.
 #[utoipa::path(post, path = "/v1/volumes", tag = "workspaces", request_body = VolumeOrder,
-    params(("tenant" = Option<String>, Query, description = "The tenant, for an operator (default: `default`)")),
+    params(("tenant" = Option<String>, Query, description = "The tenant, for an operator (default: `default`)"),
+        ("shared" = Option<bool>, Query, description = "Create it on a shared root, for any number of writers"),
+        ("root" = Option<String>, Query, description = "That root, if the cluster has several; implies `shared`"),
+        ("home" = Option<bool>, Query, description = "Mount it in all workloads of its owner; implies `shared`")),
     responses((status = 201, description = "Volume created", body = Applied)))]
 pub(crate) async fn create_volume(
     State(api): State<Api>,
     caller: Caller,
     IdempotencyKey(request): IdempotencyKey,
-    Query(query): Query<OfTenant>,
+    Query(CreateQuery {
+        tenant,
+        shared,
+        root,
+        home,
+    }): Query<CreateQuery>,
     JsonBody(order): JsonBody<VolumeOrder>,
 ) -> Result<Response, Failure> {
-    let name = VolumeName::new(&tenant_of(&caller, query.tenant)?, VolumeKind::Volume, &order.name);
-    let action = VolumeAction::Create {
-        image: None,
-        request: String::new(),
-        source: None,
+    let name = VolumeName::new(&tenant_of(&caller, tenant)?, VolumeKind::Volume, &order.name);
+    let action = match shared || home || root.is_some() {
+        true => VolumeAction::CreateShared {
+            root,
+            home,
+            key: request.random as u64,
+        },
+        false => VolumeAction::Create {
+            image: None,
+            request: String::new(),
+            source: None,
+        },
     };
     Ok(created(&propose_action(&api, &caller, request, &name, action).await?))
 }

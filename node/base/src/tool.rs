@@ -102,6 +102,7 @@ tools! {
     Cp: "cp", "coreutils", Some("images without idmapped mounts"), COREUTILS;
     Du: "du", "coreutils", Some("disk limits"), COREUTILS;
     Rm: "rm", "coreutils", Some("freeing scratch space"), COREUTILS;
+    Find: "find", "findutils", Some("shared volumes"), None;
     Sh: "sh", "dash", Some("an operator's commands"), None;
     Ethtool: "ethtool", "ethtool", None, None;
     Modprobe: "modprobe", "kmod", None, None;

@@ -90,6 +90,8 @@ pub mod secret;
 #[doc(hidden)]
 pub mod services;
 pub mod shape;
+#[doc(hidden)]
+pub mod shared_root;
 pub mod show;
 #[doc(hidden)]
 pub mod sign_up;
@@ -284,6 +286,7 @@ async fn dispatch_client(
         Command::Gpus => node::gpus(client, console).await?,
         Command::Cordon(args) => node::cordon(args, client, console).await?,
         Command::Uncordon(args) => node::uncordon(args, client, console).await?,
+        Command::SharedRoot(command) => command.run(client, console).await?,
         Command::Topology(command) => topology::run(command, client, console).await?,
         Command::Node(command) => node::node(command, client, console).await?,
         Command::Plan(args) => plan::plan(args, client, console).await?,

@@ -16,6 +16,7 @@ use holdfast_proto::image::Image;
 use holdfast_proto::job::FileEntry;
 use holdfast_proto::setting::Sealed;
 use holdfast_proto::time::Timestamp;
+use holdfast_proto::volume::shared::SharedRoot;
 use holdfast_proto::volume::{NewSnapshot, VolumeKind, VolumeName};
 use tokio::sync::mpsc::{Receiver, Sender};
 
@@ -119,6 +120,14 @@ pub trait Jobs: Send + Sync + 'static {
     #[doc(hidden)]
     fn disk_filler(self: Arc<Self>, _node: NodeId) -> BoxFuture<'static, Option<String>> {
         Box::pin(std::future::ready(None))
+    }
+
+    /// Creates the directory of a new shared root.
+    #[doc(hidden)]
+    fn create_shared_root(self: Arc<Self>, _root: SharedRoot, _may_be_local: bool) -> JobFuture<()> {
+        Box::pin(std::future::ready(Err(JobError::Invalid(
+            "this node has no shared roots".to_owned(),
+        ))))
     }
 
     /// Whether a node's current drain is known to have copied all its logs.

@@ -44,6 +44,8 @@ pub mod report;
 pub mod reservation;
 pub mod service;
 pub mod session;
+#[doc(hidden)]
+pub mod shared_root;
 pub mod ssh;
 pub mod state;
 pub mod storage;

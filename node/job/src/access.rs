@@ -25,7 +25,7 @@ use tokio::sync::watch;
 
 use crate::admission::{Input, Work};
 use crate::context::JobContext;
-use crate::tree::Kind;
+use crate::tree::{Dir, Kind};
 use crate::{failed, files, lock};
 
 /// Maximum concurrent exec sessions per workload. Each needs processes outside the workload's cgroup.
@@ -179,6 +179,15 @@ async fn forward(socket: std::net::TcpStream, input: Receiver<Frame>, output: &S
     Ok(0)
 }
 
+/// Returns the directory to unpack into, and the new name of the archive's top-level entry. `rest` is `path` below `root`.
+pub(crate) fn destination<'a>(root: Dir, rest: &'a Path, path: &str) -> io::Result<(Dir, Option<&'a Path>)> {
+    Ok(match root.descend(rest) {
+        Ok(existing) => (existing, None),
+        Err(_) if path.ends_with('/') => (root.create(rest)?, None),
+        Err(_) => (root, Some(rest)),
+    })
+}
+
 /// Unpacks into `path` if that is a directory, and otherwise as `path`. Blocks.
 fn put(context: &JobContext, run: RunKey, path: &str, input: Receiver<Frame>) -> io::Result<()> {
     let (root, rest) = files::locate(context, run, path)?;
@@ -188,11 +197,7 @@ fn put(context: &JobContext, run: RunKey, path: &str, input: Receiver<Frame>) ->
         true => root.metered(context.party_of(run.lease), |created| created.check()),
         false => crate::scratch::limited(context, run.lease, root),
     };
-    let (into, top): (_, Option<&Path>) = match root.descend(&rest) {
-        Ok(existing) => (existing, None),
-        Err(_) if path.ends_with('/') => (root.create(&rest)?, None),
-        Err(_) => (root, Some(&rest)),
-    };
+    let (into, top) = destination(root, &rest, path)?;
     // Outputs and volumes are saved when the workload ends, and would miss files that arrive later.
     let check_running = || match enter::is_running(&context.directory(run)) {
         true => Ok(()),

@@ -25,6 +25,8 @@ static TRANSFERS: LazyLock<Pool> = LazyLock::new(|| Pool::new("threads for copie
 static DOWNLOADS: LazyLock<Pool> = LazyLock::new(|| Pool::new("threads for downloads", 192, 48));
 /// Concurrent imports to one volume merge again after each other's commits, so a tenant has few.
 static IMPORTS: LazyLock<Pool> = LazyLock::new(|| Pool::new("threads for imports", 32, 4));
+/// Each walks a tree on a file server that all tenants use.
+static UPKEEP: LazyLock<Pool> = LazyLock::new(|| Pool::new("threads for shared volumes", 8, 1));
 static PREPARATIONS: LazyLock<Pool> = LazyLock::new(|| Pool::new("threads for starts", 192, 64));
 static SAVES: LazyLock<Pool> = LazyLock::new(|| Pool::new("threads for outputs", 128, 48));
 
@@ -40,6 +42,8 @@ pub(crate) enum Work {
     Download(Party),
     /// A copy that builds a snapshot.
     Import(Party),
+    /// The measurement or removal of a shared volume.
+    Upkeep(Party),
     /// The preparation of a lease's run.
     Preparation(LeaseId),
     /// The upload of a lease's outputs.
@@ -69,6 +73,7 @@ impl JobContext {
             Work::Transfer(party) => (Some(TRANSFERS.wait(&party, 1).await), None),
             Work::Download(party) => (Some(DOWNLOADS.wait(&party, 1).await), None),
             Work::Import(party) => (Some(IMPORTS.wait(&party, 1).await), None),
+            Work::Upkeep(party) => (Some(UPKEEP.wait(&party, 1).await), None),
             Work::Preparation(lease) => (Some(PREPARATIONS.wait(&self.party_of(lease), 1).await), Some(lease)),
             Work::Save(lease) => (Some(SAVES.wait(&self.party_of(lease), 1).await), Some(lease)),
         };

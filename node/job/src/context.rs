@@ -105,6 +105,8 @@ pub(crate) struct Host<'a> {
     pub(crate) program: &'a Path,
     pub(crate) data: &'a Path,
     pub(crate) runs: &'a Path,
+    /// The directories of the shared roots.
+    pub(crate) shared_roots: Vec<String>,
     /// The cgroup root of trial containers, which are the node's self-tests.
     pub(crate) trial_root: String,
     pub(crate) trial_timeout_ms: u64,
@@ -145,6 +147,7 @@ impl JobContext {
             program: &self.program,
             data: &self.data,
             runs: &self.runs,
+            shared_roots: crate::mount_check::root_directories(self),
             trial_root: LaunchConfig::trial_root_of(self.node),
             trial_timeout_ms: TRIAL_TIMEOUT_MS,
         }

@@ -143,6 +143,7 @@ impl Cdi {
             program: &std::env::current_exe()?,
             data,
             runs: scratch.path(),
+            shared_roots: Vec::new(),
             trial_root: format!("holdfast-doctor-{}-trial", std::process::id()),
             trial_timeout_ms: timeout_ms.min(TRIAL_TIMEOUT_MS),
         };

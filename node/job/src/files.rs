@@ -57,6 +57,8 @@ struct View {
     roots: Vec<(PathBuf, Option<HostLocation>)>,
     /// The mount points of inputs outside `/workspace`.
     inputs: Vec<PathBuf>,
+    /// The mount point and the name of each shared volume. The daemon never touches those, since their server may hang.
+    shared: Vec<(PathBuf, String)>,
     /// The root of its image, until that is evicted.
     image: Option<Dir>,
     /// The directory that `/workspace` stands for, if the workload has no mount there.
@@ -180,7 +182,10 @@ fn view(context: &JobContext, run: RunKey, layers: Layers) -> io::Result<View> {
         .filter(is_input)
         .map(|(mount_point, _)| normal(mount_point))
         .collect();
+    let state = (context.state)();
+    let shared = state.mounts_of(run.lease).iter().filter(|mount| mount.access.is_some());
     Ok(View {
+        shared: Vec::from_iter(shared.map(|mount| (normal(mount.target.as_ref()), mount.name.to_string()))),
         party: context.party_of(run.lease),
         workspace_alias: workspace_alias(&directory, &cwd).filter(|_| setup.container.is_none()),
         cwd,
@@ -243,7 +248,15 @@ impl View {
                 wanted.display(),
                 [oci::WORKSPACE, "/tmp", oci::CHECKPOINTS, oci::CACHE].join(", "),
             );
-            let text = format!("{path}: only paths in {copied}, a writable named volume and an image can be copied");
+            let on_volume = |(point, name): &(PathBuf, String)| {
+                let rest = wanted.strip_prefix(point).ok()?.display();
+                Some(format!(
+                    "{path} is on shared volume {name}; give `holdfast cp` the path @{name}:{rest}"
+                ))
+            };
+            let text = self.shared.iter().find_map(on_volume).unwrap_or_else(|| {
+                format!("{path}: only paths in {copied}, a writable named volume and an image can be copied")
+            });
             return Err(io::Error::new(io::ErrorKind::InvalidInput, text));
         };
         let evicted = |_| {

@@ -17,6 +17,8 @@
 //!
 //! `volume_files` copies files to and from a volume's snapshots, and `mirror` keeps the current one in a bucket.
 //!
+//! `shared` volumes are on the operator's file systems, as host paths are. `mount_check` proves that those are mounted and respond.
+//!
 //! Whatever a tenant makes this crate do takes a thread of its share through `admission`.
 //!
 //! The daemon is root and tenants control their files, so every access to them goes through [`tree`], which follows no symlink.
@@ -48,6 +50,8 @@ mod lease_input;
 mod manifest;
 mod mirror;
 mod model;
+mod mount_check;
+mod mount_table;
 pub mod mpi;
 mod network;
 mod oci;
@@ -61,6 +65,7 @@ mod registry_watch;
 mod scratch;
 mod secret;
 mod service;
+mod shared;
 mod standby;
 mod tool;
 mod trial;
@@ -80,6 +85,8 @@ pub use manifest::apply as apply_mirror_manifest;
 #[doc(hidden)]
 pub use secret::open_secret;
 pub use service::Jobs;
+#[doc(hidden)]
+pub use shared::helper as shared_files;
 
 /// Every critical section here leaves its data consistent, so a poisoned lock is still usable.
 fn lock<T>(mutex: &std::sync::Mutex<T>) -> std::sync::MutexGuard<'_, T> {

@@ -21,7 +21,7 @@ use holdfast_executor::image_setup::{ImageSetup, Overlay};
 use holdfast_executor::launch_config::CHECKPOINTS_DIR;
 use holdfast_executor::supervisor::record::{self, WORK_DIR};
 use holdfast_executor::supervisor::setup::{
-    Container, Extras, IdMap, PROCESS_NETWORK_FILE, ProcessNetwork, ROOT_MOUNT, STAGE,
+    Container, Extras, IdMap, PROCESS_NETWORK_FILE, Pinned, ProcessNetwork, ROOT_MOUNT, STAGE,
 };
 use serde_json::{Value, json};
 
@@ -133,6 +133,8 @@ pub(crate) struct Plan {
     pub(crate) stop_signal: Option<i32>,
     /// Its cache, volumes and `--checkpoint-dir`.
     pub(crate) binds: Vec<Bind>,
+    /// The host paths and shared volumes behind some of those.
+    pub(crate) pinned: Vec<Pinned>,
     pub(crate) devices: Edits,
     pub(crate) memory_mib: u32,
     pub(crate) file_bytes_max: Option<u64>,
@@ -169,8 +171,11 @@ impl Plan {
         let mut config = self.process();
         let has_own_var_tmp = self.has_own_var_tmp()?;
         let overlays = self.overlays()?;
-        config["mounts"] = json!(self.mounts(host, &overlays, has_own_var_tmp)?);
+        let view = self.image.is_none().then(|| host::view(host)).transpose()?;
+        config["mounts"] = json!(self.mounts(host, view.as_ref(), &overlays, has_own_var_tmp)?);
         let mut extras = Extras::default();
+        extras.pinned.clone_from(&self.pinned);
+        extras.detached.extend(view.into_iter().flat_map(|view| view.detached));
         (extras.ids, extras.idmapped, extras.owner) = (self.ids, self.idmapped, self.owner());
         extras.stop_signal = self.stop_signal;
         if self.image.is_some() {
@@ -294,7 +299,13 @@ impl Plan {
         ]
     }
 
-    fn mounts(&self, host: &Host<'_>, overlays: &Overlays, has_own_var_tmp: bool) -> io::Result<Vec<Value>> {
+    fn mounts(
+        &self,
+        host: &Host<'_>,
+        view: Option<&host::View>,
+        overlays: &Overlays,
+        has_own_var_tmp: bool,
+    ) -> io::Result<Vec<Value>> {
         let (tmp, public) = (self.directory.join(TMP_DIR), self.directory.join(PUBLIC_DIR));
         let chown_to_tenant = |path: &Path| chown(path, self.ids.map(|ids| ids.root), self.ids.map(|ids| ids.root));
         fs::create_dir_all(&tmp).and_then(|()| set_mode(&tmp, 0o1777))?;
@@ -315,8 +326,7 @@ impl Plan {
         }
         fs::write(public.join("bin/holdfast"), "")?;
         let mut mounts = Vec::new();
-        if self.image.is_none() {
-            let (visible, hidden) = host::view(host)?;
+        if let Some(host::View { visible, hidden, .. }) = view {
             mounts.extend(visible.iter().map(Bind::to_oci));
             let empty = |path: &PathBuf| filesystem("tmpfs", &path.to_string_lossy(), "nosuid,nodev,mode=755,size=1m");
             mounts.extend(hidden.iter().chain([&"/run".into()]).map(empty));

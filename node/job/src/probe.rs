@@ -3,7 +3,6 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -18,7 +17,7 @@ use crate::context::{JobContext, printable};
 use crate::devices::{Devices, imex};
 use crate::paths::Paths;
 use crate::trial::{self, Trial};
-use crate::{diagnosis, network, oci, tool};
+use crate::{diagnosis, mount_check, network, oci, tool};
 
 /// How soon a change to a program, a CDI spec or a device node is noticed.
 const CHECK_EVERY: Duration = Duration::from_secs(5);
@@ -33,6 +32,13 @@ pub(crate) async fn run(
     host: watch::Sender<HostReport>,
     launch_failed: Arc<Notify>,
 ) {
+    // The first report must list the host paths, or requests for them would be rejected.
+    let report = host.clone();
+    context
+        .blocking(Work::Own, move |context| mount_check::update(context, &report))
+        .await;
+    let (weak_context, report) = (Arc::downgrade(&context), host.clone());
+    std::thread::spawn(move || mount_check::watch(&weak_context, &report));
     let (mut changes, mut trials) = (host.subscribe(), Trials::default());
     loop {
         changes.mark_unchanged();
@@ -83,7 +89,7 @@ fn update(
         .config
         .volumes
         .iter()
-        .filter(|shared| Path::new(&shared.path).exists());
+        .filter(|shared| report.mounts.contains_key(&shared.path));
     let found = Containers {
         architecture: oci::config::architecture().to_owned(),
         sandbox_problem,

@@ -24,6 +24,7 @@ use holdfast_proto::id::{Epoch, LeaseId, NodeId, TenantId};
 use holdfast_proto::job::FileEntry;
 use holdfast_proto::placement::Exit;
 use holdfast_proto::setting::Sealed;
+use holdfast_proto::volume::shared::SharedRoot;
 use holdfast_proto::volume::{NewSnapshot, VolumeName};
 use holdfast_storage::machine::State;
 use tokio::sync::mpsc::{Receiver, Sender};
@@ -38,10 +39,11 @@ use crate::output::OutputSaver;
 use crate::paths::{self, Paths};
 use crate::prepare::RunRequirements;
 use crate::scratch::{self, storage};
+use crate::shared::{self, SharedVolume};
 use crate::standby::Standby;
 use crate::upload::{self, Uploads};
 use crate::voter::{self, Request, Server};
-use crate::{files, fpga, lock, mirror, probe, trial, volume, volume_files};
+use crate::{files, fpga, lock, mirror, mount_check, probe, trial, volume, volume_files};
 
 /// The exit code of a workload that succeeded but whose outputs could not be saved: `EX_IOERR`.
 const EXIT_OUTPUTS_LOST: i32 = 74;
@@ -87,6 +89,7 @@ impl Jobs {
         }
         crate::download_cache::start(&context)?;
         context.runtime.spawn(mirror::run(Arc::downgrade(&context)));
+        context.runtime.spawn(shared::keeper::run(Arc::downgrade(&context)));
         let weak_context = Arc::downgrade(&context);
         context.engine.on_shortage(move |tenant, bytes| {
             // The engine looks at the disk again, and reports what it finds.
@@ -223,6 +226,14 @@ impl Jobs {
                 {
                     *exit = fault;
                 }
+                // Like a reboot, this restarts the workload without a retry. A node that lacks the mount then gives it up.
+                if matches!(exit, Exit::Code(1..) | Exit::Signal(_))
+                    && context
+                        .blocking(Work::Own, move |context| mount_check::is_to_blame(context, run))
+                        .await
+                {
+                    *exit = Exit::Vanished;
+                }
                 if matches!(exit, Exit::LaunchFailed(_)) {
                     launch_failed.notify_one();
                 }
@@ -297,6 +308,10 @@ impl job_backend::Jobs for Jobs {
         })
     }
 
+    fn create_shared_root(self: Arc<Self>, root: SharedRoot, may_be_local: bool) -> JobFuture<()> {
+        Box::pin(shared::create_root(self.context.clone(), root, may_be_local))
+    }
+
     fn logs_copied(&self, node: NodeId) -> bool {
         voter::logs::are_copied(&self.context, node)
     }
@@ -337,7 +352,10 @@ impl job_backend::Jobs for Jobs {
         Box::pin(files::download::streamed(
             self.context.clone(),
             path.volume,
-            move |context, out| volume_files::download::write(context, &path, out),
+            move |context, out| match SharedVolume::find(context, path.volume)? {
+                Some(shared) => shared.download(context, &path.path, out),
+                None => volume_files::download::write(context, &path, out),
+            },
         ))
     }
 
@@ -348,6 +366,10 @@ impl job_backend::Jobs for Jobs {
         input: Receiver<Frame>,
         output: Sender<Frame>,
     ) -> JobFuture<()> {
+        if let Ok(Some(shared)) = SharedVolume::find(&self.context, volume) {
+            let work = Work::Transfer(self.context.party_of(volume));
+            return self.serve(work, move |context| shared.upload(context, volume, input));
+        }
         let work = Work::Import(self.context.party_of(volume));
         self.serve(work, move |context| {
             volume_files::upload::run(context, volume, bytes, input, &output)

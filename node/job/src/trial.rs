@@ -160,7 +160,7 @@ fn prepare(host: &Host<'_>, directory: &Path, kind: Trial, devices: &Edits) -> i
     } else {
         // An empty image, with the host's programs in it.
         fs::create_dir(plan.image.insert(directory.join("empty")))?;
-        plan.binds = oci::host::view(host)?.0;
+        plan.binds = oci::host::view(host)?.visible;
         plan.binds.retain(|bind| {
             ["/bin", "/lib", "/usr"]
                 .iter()

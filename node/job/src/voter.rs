@@ -17,6 +17,7 @@ use holdfast_proto::customer::member::split_secret;
 use holdfast_proto::frame;
 use holdfast_proto::id::{LeaseId, NodeId, TenantId};
 use holdfast_proto::node::NodeStatus;
+use holdfast_proto::volume::shared::SharedRoot;
 use holdfast_storage::machine::State;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -80,6 +81,8 @@ pub(crate) enum Request {
     Logs(logs::Message),
     /// Returns a description of the tenant that fills the node's disk, if one does.
     DiskFiller,
+    /// Creates the directory of a new shared root, which with `true` may be on a local disk.
+    CreateRoot(SharedRoot, bool),
 }
 
 impl Request {
@@ -190,8 +193,11 @@ fn handle(context: &JobContext, from: NodeId, index: u64, request: Request) -> R
         Request::Delete(tenant, files, lease) if state.may_vote(from) => {
             Ok(json!(storage::delete(context, &tenant, files, lease)))
         }
-        Request::Delete(..) => Err(JobError::Invalid(
-            "a worker may not delete another node's files".to_owned(),
+        Request::CreateRoot(root, may_be_local) if state.may_vote(from) => {
+            crate::shared::create_root_here(context, &root, may_be_local).map(|()| Value::Null)
+        }
+        Request::Delete(..) | Request::CreateRoot(..) => Err(JobError::Invalid(
+            "a worker may not change another node's files".to_owned(),
         )),
     }
 }

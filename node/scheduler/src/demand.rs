@@ -80,7 +80,10 @@ impl<'a> Demand<'a> {
             job: fields.job.as_deref(),
             fields,
         };
-        let describe = |(node, why)| Some((node, format!("{} {why}", state.nodes.get(&node)?.spec.label)));
+        let describe = |(node, why)| {
+            let label = &state.nodes.get(&node)?.spec.label;
+            Some((node, format!("{label} {}", state.describe_unfit(node, &why))))
+        };
         let unfit = state.unfit_nodes(needs).into_iter().filter_map(describe).collect();
         Self {
             single_node: base.request.single_node || state.keeps_to_one_node(needs),

@@ -227,7 +227,9 @@ impl VolumeAction {
             | Self::Report(..)
             | Self::ReportMirror(..)
             | Self::RestoreArchive(_) => crate::version::WORKSPACES,
-            Self::Rename(_) | Self::SetImage { .. } => crate::version::RELEASE_0_4,
+            Self::Rename(_) | Self::SetImage { .. } | Self::CreateShared { .. } | Self::Measure(_) => {
+                crate::version::RELEASE_0_4
+            }
         }
     }
 }
@@ -238,7 +240,7 @@ fn setting_version(setting: &Setting) -> Option<u32> {
             Some(crate::version::RESILIENCE)
         }
         Setting::Gate(_) => Some(crate::version::ARRAYS),
-        Setting::Topology(_) => Some(crate::version::RELEASE_0_4),
+        Setting::Topology(_) | Setting::SharedRoot(..) => Some(crate::version::RELEASE_0_4),
         Setting::Customer(action)
             if matches!(
                 **action,

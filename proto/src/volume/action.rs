@@ -2,6 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::shared::Measurement;
 use super::{VolumeKind, WorkingCopy};
 use crate::checkpoint::Shard;
 use crate::id::{LeaseId, Name, NodeId};
@@ -51,6 +52,17 @@ pub enum VolumeAction {
         /// See [`super::Volume::request`].
         request: String,
     },
+    /// Creates it on a shared root.
+    CreateShared {
+        /// May be unset while the cluster has one root.
+        root: Option<Name>,
+        /// See [`super::shared::SharedVolume::home`].
+        home: bool,
+        /// Random. It ends the directory's name, so that no other tenant can guess that.
+        key: u64,
+    },
+    /// A node reports the size of a shared volume.
+    Measure(Measurement),
 }
 
 /// A snapshot of another volume of the same tenant.
@@ -150,6 +162,12 @@ pub enum VolumeProblem {
         .0.div_ceil(1 << 20), .1 >> 20
     )]
     Quota(u64, u64),
+    /// The request needs snapshots.
+    #[error("is a shared volume, which has no snapshots and no mirror")]
+    Shared,
+    /// Its owner has this home directory.
+    #[error("cannot be a second home directory beside {0}")]
+    SecondHome(Name),
 }
 
 archive_as_json!(VolumeProblem, json_archive::exact);

@@ -40,7 +40,7 @@ pub enum Unfit {
     Architecture(String),
     /// The image does not support its GPUs or driver.
     Variant,
-    /// This volume is not on its allow-list for the tenant.
+    /// This path is not on its allow-list for the tenant, or its file system is unavailable.
     Volume(String),
     /// Its driver does not support this CUDA version, which the image requires.
     Driver(u16),
@@ -185,6 +185,7 @@ impl State {
             return Some(Unfit::Unsaved(volume.clone()));
         }
         self.unfit_for_container(node, needs)
+            .or_else(|| self.failing_mount(node, needs.tenant, needs.fields).map(Unfit::Volume))
     }
 
     fn unfit_for_container(&self, node: NodeId, needs: HostNeeds<'_>) -> Option<Unfit> {

@@ -114,6 +114,12 @@ impl State {
                     Unfit::Images(_) => HostFeature::Images,
                     Unfit::Network(_) => HostFeature::Networks,
                     Unfit::Rdma(_) => HostFeature::Rdma,
+                    // A node reports only the mounts that it has had.
+                    Unfit::Volume(path) => {
+                        let reported = self.host_of(node).and_then(|host| host.mounts.get(&path));
+                        unable.extend(reported.and_then(Option::as_ref).map(|_| (node, true)));
+                        continue;
+                    }
                     _ => continue,
                 };
                 // Only a feature lost since the reservation was made, or a mandatory sandbox, counts as an outage.

@@ -70,8 +70,8 @@ impl State {
                 let new = shards.iter().filter(|shard| seen.insert((&set.tenant, shard.root)));
                 *bytes = new.fold(*bytes, |sum, shard| sum.saturating_add(shard.bytes));
             }
-            if self.volume_by_id(id).is_some() {
-                own.volumes = own.volumes.saturating_add(self.snapshot_bytes(set));
+            if let Some(volume) = self.volume_by_id(id) {
+                own.volumes = own.volumes.saturating_add(self.volume_bytes(volume));
                 continue;
             }
             let checkpoints = set.checkpoint_bytes(|shard| seen.insert((&set.tenant, shard.root)));

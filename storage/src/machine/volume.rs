@@ -1,6 +1,7 @@
 //! Queries over volumes, workspaces and saved images.
 
 pub(super) mod history;
+mod shared;
 
 use holdfast_proto::checkpoint::{CheckpointSet, Contents, Shard, ShardedCheckpoint};
 use holdfast_proto::fields::{Entity, Fields};
@@ -255,9 +256,7 @@ impl State {
         let archives = volume.files.uploads.iter().filter(|shard| self.is_stored(shard));
         match self.current_policy().storage_micros_per_gb_month {
             0 => 0,
-            _ => archives.fold(self.snapshot_bytes(volume.files), |sum, shard| {
-                sum.saturating_add(shard.bytes)
-            }),
+            _ => archives.fold(self.volume_bytes(volume), |sum, shard| sum.saturating_add(shard.bytes)),
         }
     }
 

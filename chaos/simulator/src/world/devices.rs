@@ -95,6 +95,10 @@ async fn report_containers(node: NodeId, incarnation: Incarnation, live: LiveRep
     let mut host = HostReport::default();
     // So few channels that gangs run out of them, and move to nodes that lack theirs.
     host.imex_channels = (state.cluster.level >= version::RELEASE_0_4).then_some(2 + (state.applied.index % 3) as u32);
+    if state.cluster.level >= version::RELEASE_0_4 {
+        let problem = state.applied.index.is_multiple_of(4).then(|| "drawn".to_owned());
+        host.mounts.insert(super::lab::shared::root().directory(), problem);
+    }
     drop(state);
     host.rdma_problem = has_problems.then(|| "drawn".to_owned());
     host.containers.get_or_insert_default().image_problem = host.rdma_problem.clone();

@@ -113,9 +113,7 @@ pub(super) async fn check_recovery(cluster: &Cluster) {
         if let Some(service) = state.services.keys().next().filter(|_| live_lease.is_none()) {
             return Err(format!("service {service} still exists"));
         }
-        if live_lease.is_none() {
-            check_settled(&state)?;
-        }
+        live_lease.map_or_else(|| check_settled(&state), |_| Ok(()))?;
         if state.maintenance().is_some_and(|run| run.is_active()) {
             return Err("maintenance has not ended".to_owned());
         }
@@ -164,9 +162,11 @@ pub(super) async fn check_recovery(cluster: &Cluster) {
             )),
         }
     };
-    if eventually(cluster, "does not run a lease over all its devices", done).await
-        && release_late_leases(cluster, &cleanup_done).await
-    {
+    if !eventually(cluster, "does not run a lease over all its devices", done).await {
+        return;
+    }
+    super::lab::contest::run(cluster, devices).await;
+    if release_late_leases(cluster, &cleanup_done).await {
         // Notify the checkers that the run is over and all leases are released.
         cluster.judge.observe(&Observation::GivenBack);
     }

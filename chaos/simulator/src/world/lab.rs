@@ -1,8 +1,11 @@
 //! Two groups of a lab, which borrow and reclaim each other's GPUs while the operator changes guarantees and the network.
 
+pub(super) mod contest;
+pub(super) mod shared;
+
 use std::time::Duration;
 
-use holdfast_proto::command::Command;
+use holdfast_proto::command::{Command, Envelope};
 use holdfast_proto::fields::Fields;
 use holdfast_proto::lease::{Plan, Spread};
 use holdfast_proto::setting::Setting;
@@ -21,18 +24,38 @@ const GROUPS: [&str; 2] = ["physics", "biology"];
 const LEVEL: &str = "leaf";
 const LEASES_MAX: usize = 3;
 
+/// Share of runs with guarantees, shared volumes and a network topology.
+const LABS_PER_1000: u64 = 150;
+
+pub(super) fn is_enabled(cluster: &Cluster) -> bool {
+    cluster.mutant.is_none() && runtime::stream("labs", &[]).chance(LABS_PER_1000)
+}
+
+/// Ignores the result, because callers read the state again.
+async fn send(cluster: &Cluster, envelope: &Envelope) {
+    let _ = runtime::timeout(Duration::from_secs(3), clients::propose_at_origin(cluster, envelope)).await;
+}
+
+/// Sends an operator's command to the leader, if there is one.
+async fn propose(cluster: &Cluster, command: Command) {
+    if let Some((node, _)) = heal::leader(cluster) {
+        send(cluster, &setup::of_operator(node, command)).await;
+    }
+}
+
 pub(super) async fn run(cluster: Cluster) {
     let mut rng = runtime::stream("lab", &[]);
     while !cluster.is_closed() {
         let leader = heal::leader(&cluster).map(|(node, live)| (node, live.state()));
         if let Some((node, state)) = leader.filter(|(_, state)| state.cluster.level >= RELEASE_0_4) {
-            if let Err(problem) = check(&state) {
+            if let Err(problem) = check(&state).and(shared::check(&state)) {
                 return cluster.judge.violate("lab", problem);
             }
-            if let Some(envelope) = next_command(&state, &mut rng).map(|command| setup::of_operator(node, command)) {
-                // Ignore the result: the next iteration reads the state again.
-                let _ = runtime::timeout(Duration::from_secs(3), clients::propose_at_origin(&cluster, &envelope)).await;
+            if let Some(command) = next_command(&state, &mut rng) {
+                propose(&cluster, command).await;
             }
+            let tenant = setup::name(GROUPS[rng.below(2) as usize]);
+            send(&cluster, &shared::next_command(&state, (node, &tenant), &mut rng)).await;
         }
         runtime::sleep(Duration::from_millis(rng.between(200, 1_500))).await;
     }
@@ -76,6 +99,7 @@ fn next_command(state: &State, rng: &mut Stream) -> Option<Command> {
         number if number < 2 || !state.tenants.contains_key(&tenant) => {
             fields.guarantees = Some([(setup::name("h100"), rng.below(13) as u32)].into());
             fields.reclaim_wait_ms = Some(rng.below(5_000));
+            fields.storage_bytes_max = Some(3 << 30);
             Command::SetTenant {
                 tenant,
                 quota: setup::QUOTA,
@@ -102,6 +126,7 @@ fn next_command(state: &State, rng: &mut Stream) -> Option<Command> {
                 0,
                 rng.chance(500),
             );
+            fields.mounts = shared::mount(state, &tenant).filter(|_| rng.chance(400));
             (lease.tenant, lease.request.spread, lease.terms.plan) = (tenant, Spread::Pack, Plan::OnDemand);
             lease.terms.grace = Span::seconds(1);
             lease.request.devices_max += if rng.chance(200) { 3 } else { 0 };

@@ -67,7 +67,7 @@ impl Mounter {
     pub(super) async fn prepare(&self, state: &State, run: RunKey) -> Result<(), Error> {
         self.volumes.prepare(run).await?;
         let (copies, mut written) = (self.supervisors.copies(), Vec::new());
-        let mounts: Vec<_> = state.mounted_by(run.lease).collect();
+        let mounts = Vec::from_iter(state.mounted_by(run.lease).filter(|(mount, _)| mount.access.is_none()));
         for (mount, volume) in mounts {
             if mount.writable {
                 written.push(volume.id());

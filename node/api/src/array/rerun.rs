@@ -14,6 +14,7 @@ use holdfast_proto::job::Job;
 use holdfast_proto::lease::EndReason;
 use holdfast_proto::node::NodeStatus;
 use holdfast_proto::time::Span;
+use holdfast_proto::volume::shared::SharedAccess;
 use holdfast_storage::machine::State as Machine;
 use holdfast_storage::machine::array::Array;
 
@@ -275,6 +276,10 @@ fn next_fields(state: &Machine, array: &Array) -> Fields {
         .iter_mut()
         .flatten()
         .for_each(|mount| mount.snapshot = None);
+    // The state machine adds the home directory, if there still is one.
+    let named = fields.mounts.take().into_iter().flatten();
+    let named = Vec::from_iter(named.filter(|mount| mount.access != Some(SharedAccess::Home)));
+    fields.mounts = (!named.is_empty()).then_some(named);
     // A task with a lease shows that the dependencies were met. Keep only those of `after_any` that supply inputs.
     if state
         .task_history(array.id, 0)

@@ -156,13 +156,13 @@ pub(crate) async fn respond(api: &Api, from: NodeId, message: Message) -> Option
     }
 }
 
-/// Returns the lease of a forwarded request for logs, files or a terminal, or the volume ID of a forwarded import.
+/// Returns the lease of a forwarded request for logs, files or a terminal, or the volume ID of a forwarded copy.
 fn lease_of(request: &Request) -> Option<LeaseId> {
     let (collection, rest) = request.uri().path().strip_prefix("/v1/")?.split_once('/')?;
     let (lease, part) = rest.split_once('/')?;
     let is_granted = matches!(
         (collection, part),
-        ("leases", "logs" | "files" | "connect") | ("volumes", "import")
+        ("leases", "logs" | "files" | "connect") | ("volumes", "import" | "files")
     );
     let is_relayed = request.method() == Method::GET && request.headers().contains_key(FORWARDED);
     (is_relayed && is_granted).then(|| lease.parse().ok())?

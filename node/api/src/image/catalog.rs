@@ -108,7 +108,18 @@ impl Request<'_> {
             .present_nodes()
             .map(|node| node.spec.node)
             .filter(|node| self.most_on(&[*node]) > 0);
-        nodes.map(|node| (node, self.state.unfit(node, needs))).collect()
+        // A mount comes back, so a lease waits for it.
+        let failing = |node| {
+            self.state
+                .failing_mount(node, self.tenant, self.fields)
+                .map(Unfit::Volume)
+        };
+        let unfit = |node| {
+            self.state
+                .unfit(node, needs)
+                .filter(|why| failing(node).as_ref() != Some(why))
+        };
+        nodes.map(|node| (node, unfit(node))).collect()
     }
 
     /// Whether the request fits without the nodes that `excludes` matches. Also true if it would not fit even with

@@ -59,7 +59,7 @@ fn add_usage(state: &Machine, id: LeaseId, holding: &mut Holding) {
         holding.devices += lease.placement.as_ref().map_or(0, |placement| placement.devices());
     }
     if let Some(volume) = state.volume_by_id(id) {
-        holding.bytes += state.snapshot_bytes(volume.files);
+        holding.bytes += state.volume_bytes(volume);
     } else if let Some(files) = state.checkpoints_of(id).map(|set| LeaseStorage::of(id, set)) {
         holding.bytes += files.output_bytes + files.checkpoint_bytes;
     }

@@ -103,7 +103,7 @@ pub(super) async fn pin(
 ) -> Result<(), Failure> {
     let unpinned = mounts
         .iter_mut()
-        .filter(|mount| mount.snapshot.is_none() && !mount.writable);
+        .filter(|mount| mount.snapshot.is_none() && !mount.writable && mount.access.is_none());
     let pinning = unpinned.map(|mount| async move {
         let name = mount.of(tenant);
         let head = find(&*sync(api, caller, request, &name).await?, &name)?.status.head;

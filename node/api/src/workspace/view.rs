@@ -100,14 +100,9 @@ fn build(api: &Api, caller: &Caller, reading: &Reading, usage: &Usage<'_>, volum
     let links = next
         .as_ref()
         .map(|next| link::of_workspace(api, state, volume, &next.options));
-    let preempted = status
-        .preempted
-        .as_ref()
-        .filter(|_| is_workspace)
-        .map(|why| format!("preempted: {why}"));
-    let stopping = status.interruption.as_ref().filter(|last| last.stopped);
-    let interrupted = stopping.map(|last| state.describe_interruption(last));
     let view = VolumeView {
+        root: record.on_root.as_ref().map(|shared| shared.root.clone()),
+        home: record.on_root.as_ref().is_some_and(|shared| shared.home),
         restart: restart(state, volume),
         node_lost: status.dirty.is_some() && state.unsaved_node(volume).is_none(),
         owner: ownership.owner.map(str::to_owned),
@@ -120,9 +115,7 @@ fn build(api: &Api, caller: &Caller, reading: &Reading, usage: &Usage<'_>, volum
         image: record.image.as_ref().map(|image| image.name.clone()),
         last_lease: status.writer.filter(is_visible),
         gpus: gpus(state, workspace_lease, next.as_ref().map(|next| &next.order)),
-        stopped_because: preempted
-            .or(interrupted)
-            .or_else(|| stopped_because(state, workspace_lease?)),
+        stopped_because: stopped_by_platform(state, volume).or_else(|| stopped_because(state, workspace_lease?)),
         lease,
         request: is_workspace.then_some(start),
         ssh: is_workspace
@@ -132,8 +125,11 @@ fn build(api: &Api, caller: &Caller, reading: &Reading, usage: &Usage<'_>, volum
             .filter(|_| is_workspace || !caller.is_member())
             .unwrap_or_default(),
         readers: readers.into_iter().filter(is_visible).collect(),
-        bytes: volume.head().map_or(0, |shard| shard.bytes),
-        billed_bytes: state.snapshot_bytes(files).saturating_add(archive_bytes),
+        bytes: status
+            .measured_bytes
+            .or(volume.head().map(|shard| shard.bytes))
+            .unwrap_or(0),
+        billed_bytes: state.volume_bytes(volume).saturating_add(archive_bytes),
         snapshot: status
             .head
             .and_then(|id| Some(snapshot(state, volume, volume.snapshot(id)?))),
@@ -151,6 +147,13 @@ fn build(api: &Api, caller: &Caller, reading: &Reading, usage: &Usage<'_>, volum
         as_of_ms: reading.now.0,
     };
     with_warnings(state, volume, view)
+}
+
+fn stopped_by_platform(state: &State, volume: VolumeRef<'_>) -> Option<String> {
+    let (status, is_workspace) = (volume.status, volume.name.kind == VolumeKind::Workspace);
+    let preempted = status.preempted.as_ref().filter(|_| is_workspace);
+    let stopping = status.interruption.as_ref().filter(|last| last.stopped);
+    (preempted.map(|why| format!("preempted: {why}"))).or(stopping.map(|last| state.describe_interruption(last)))
 }
 
 fn with_warnings(state: &State, volume: VolumeRef<'_>, mut view: VolumeView) -> VolumeView {
@@ -294,6 +297,11 @@ fn warnings(state: &State, volume: VolumeRef<'_>, view: &VolumeView) -> Vec<Stri
     let inherited = volume.status.rollback.and(volume.status.rollback_warning.as_ref());
     warnings.extend(inherited.map(|warning| format!("check the restored files; {warning}")));
     warnings.extend(left_behind(volume));
+    warnings.extend(
+        state
+            .root_of(volume)
+            .and_then(|(root, _)| crate::shared_root::unavailable(state, root)),
+    );
     let parents = volume
         .files
         .list

@@ -214,8 +214,11 @@ pub(super) async fn copy(args: CopyArgs, client: &Client, console: &mut Console<
             (Some((name, path)), None) => match args.find(name, client).await? {
                 Remote::Lease(lease) => {
                     let report = download(lease, *rank, &path, destination, client, console).await?;
-                    if report.is_none() && rank.is_none() {
-                        warn_of_skipped_ranks(lease, client, console).await;
+                    if let Ok(view) = client.get::<LeaseView>(&format!("/v1/leases/{lease}")).await {
+                        warn_of_shared_volumes(&view.body, &path, console);
+                        if report.is_none() && rank.is_none() {
+                            warn_of_skipped_ranks(&view.body, console);
+                        }
                     }
                     Ok(report)
                 }
@@ -307,13 +310,23 @@ pub(super) fn require_complete(report: &CopyReport) -> Result<(), CliError> {
 }
 
 /// Warns that only rank 0 was copied: below cluster version 19, the files of a gang are not merged.
-async fn warn_of_skipped_ranks(lease: LeaseId, client: &Client, console: &mut Console<'_>) {
-    let found = client.get::<LeaseView>(&format!("/v1/leases/{lease}")).await;
-    let nodes = found.ok().map_or(0, |found| found.body.members.len());
+fn warn_of_skipped_ranks(view: &LeaseView, console: &mut Console<'_>) {
+    let (lease, nodes) = (view.id, view.members.len());
     if nodes > 1 {
         console.note(&format!(
             "copied the files of rank 0 only; {lease} has ranks 0 to {}, which --rank selects",
             nodes - 1
+        ));
+    }
+}
+
+/// Names the shared volumes that are mounted below a copied path, since a copy from a lease leaves them out.
+fn warn_of_shared_volumes(view: &LeaseView, path: &str, console: &mut Console<'_>) {
+    let (copied, shared) = (Path::new("/workspace").join(path), view.mounts.iter());
+    for mount in shared.filter(|mount| mount.access.is_some() && Path::new(&mount.target).starts_with(&copied)) {
+        let (target, name) = (&mount.target, &mount.name);
+        console.note(&format!(
+            "warning: the copy lacks {target}, which is a shared volume; copy it from @{name}:"
         ));
     }
 }

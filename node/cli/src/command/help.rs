@@ -81,7 +81,7 @@ const GROUPS: [(&str, &str); 14] = [
     ("Set up a node", "doctor init join serve completions help"),
     (
         "Operate the cluster",
-        "top cluster node topology health check utilization maintenance",
+        "top cluster node topology shared-root health check utilization maintenance",
     ),
     ("Events", "event audit subscription webhook email"),
     ("Try and measure", "demo bench replay chaos"),

@@ -193,7 +193,7 @@ acceptable models, separated by |. Any letter case, quotes, semicolons, tabs and
 
 Without --order, requests repeat until demand reaches 130 % of GPU capacity. `at 100 %` and `at 130 %` are the share
 allocated at that demand. Small clusters are not representative: a policy needs a few hundred requests to learn from.
---churn also requires the columns creation_time and deletion_time, in seconds.";
+--churn and --tenants also require the columns creation_time and deletion_time, in seconds.";
 
 /// Arguments of `holdfast replay`.
 #[derive(Debug, Args)]
@@ -227,4 +227,9 @@ pub struct ReplayArgs {
     /// Submit each GPU request as a lease through the API, log and scheduler of a temporary local cluster with modelled hosts.
     #[arg(long, conflicts_with_all = ["churn", "policy", "mix"])]
     pub through_cluster: bool,
+    /// Split the requests among this many tenants with uneven demand, and compare fixed quotas, borrowing and one common
+    /// pool; --churn sets the total demand [default: 95].
+    #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u8).range(2..=64),
+        conflicts_with_all = ["order", "svg", "policy", "mix", "through_cluster"])]
+    pub tenants: Option<u8>,
 }

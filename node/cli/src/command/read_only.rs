@@ -16,6 +16,7 @@ pub(super) fn reads(command: &Command) -> bool {
         Command::Fleet(command) => command.is_read(),
         Command::Workspace(workspace::WorkspaceCommand::Shared(verb)) => verb.is_read(),
         Command::Volume(volume::VolumeCommand::Shared(verb)) => verb.is_read(),
+        Command::SharedRoot(command) => command.is_read(),
         Command::Topology(command) => matches!(command, topology::TopologyCommand::Show),
         Command::Template(command) => command.is_read(),
         Command::Image(command) => matches!(command, image::ImageCommand::List),

@@ -288,7 +288,7 @@ fn state_rows(console: &Console<'_>, shown: &LeaseWithNotice) -> [(&'static str,
     ]
 }
 
-fn health_rows(console: &Console<'_>, lease: &LeaseView) -> [(&'static str, String); 7] {
+fn health_rows(console: &Console<'_>, lease: &LeaseView) -> [(&'static str, String); 8] {
     let (stall, when) = (lease.stall.unwrap_or_default(), |at| {
         render::timestamp(at, &console.zone)
     });
@@ -300,6 +300,7 @@ fn health_rows(console: &Console<'_>, lease: &LeaseView) -> [(&'static str, Stri
     let stalled = |since| format!("no output, no checkpoint and flat, low GPU power since {}", when(since));
     let guaranteed = || lease.guaranteed.then(|| "within its tenant's guarantee".to_owned());
     [
+        ("warning", lease.mount_problem.as_deref().map(render::plain)),
         ("guarantee", borrowing(console, lease).or_else(guaranteed)),
         (
             "fails over",

@@ -262,6 +262,9 @@ pub enum Command {
     /// Inspect and administer the cluster.
     #[command(subcommand)]
     Cluster(ClusterCommand),
+    /// Name a mounted file system that holds shared volumes (operator).
+    #[command(subcommand)]
+    SharedRoot(super::shared_root::SharedRootCommand),
     /// Describe the network, so that a job's nodes share a switch.
     #[command(subcommand)]
     Topology(topology::TopologyCommand),

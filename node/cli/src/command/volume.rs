@@ -35,6 +35,15 @@ pub struct CreateArgs {
     target: Target,
     #[command(flatten)]
     mirror: MirrorFlags,
+    /// Create it on the operator's shared file system: any number of workloads write it at once, and it has no snapshots.
+    #[arg(long, conflicts_with_all = ["mirror", "from"])]
+    shared: bool,
+    /// The shared root, if the cluster has several; implies --shared.
+    #[arg(long, value_name = "NAME", conflicts_with_all = ["mirror", "from"])]
+    root: Option<Name>,
+    /// Mount it at /home/NAME as the home directory of all your workloads; implies --shared.
+    #[arg(long, conflicts_with_all = ["mirror", "from"])]
+    home: bool,
 }
 
 /// Subcommands shared by workspaces and volumes.
@@ -267,13 +276,20 @@ impl VolumeCommand {
 async fn create(args: CreateArgs, client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {
     let (kind, Target { name, tenant }) = (VolumeKind::Volume, &args.target);
     if !args.mirror.prepare(&args.target, kind, client, console).await? {
-        let request = VolumeOrder { name: name.clone() };
-        client
-            .command::<Applied>(Method::POST, &path(kind, "", tenant.as_ref()), &request)
-            .await?;
+        let (request, mut url) = (VolumeOrder { name: name.clone() }, path(kind, "", tenant.as_ref()));
+        let root = args.root.as_ref().map(|root| format!("root={root}"));
+        let flags = [("shared=true", args.shared), ("home=true", args.home)];
+        let flags = flags.into_iter().filter_map(|(text, is_set)| is_set.then_some(text));
+        for parameter in flags.chain(root.as_deref()) {
+            url = format!("{url}{}{parameter}", if url.contains('?') { '&' } else { '?' });
+        }
+        client.command::<Applied>(Method::POST, &url, &request).await?;
         args.mirror.apply(&args.target, kind, client, console).await?;
     }
-    let text = format!("volume {name} created; mount it with --volume {name}:/data");
+    let text = match args.home {
+        true => format!("volume {name} created; your new workloads have it as their home directory, /home/{name}"),
+        false => format!("volume {name} created; mount it with --volume {name}:/data"),
+    };
     console.show(&args.target.view(kind, client).await?, |_, _| text)
 }
 

@@ -14,6 +14,15 @@ use super::lease_ref::{self, LeaseRef, LeaseTarget};
 use super::terminal::Console;
 use super::{array, plan, render, show};
 
+/// The members of the lease that `--json` adds to its history.
+const CURRENT_KEYS: [&str; 5] = [
+    "waits_because",
+    "ended_because",
+    "array",
+    "reclaimable_from_ms",
+    "mount_problem",
+];
+
 /// Arguments of `holdfast why`.
 #[derive(Debug, Args)]
 pub struct WhyArgs {
@@ -66,10 +75,7 @@ pub async fn why(args: WhyArgs, client: &Client, console: &mut Console<'_>) -> R
         .ok()
         .map(|shown| shown.body);
     let (mut value, view) = (json!(history), json!(shown));
-    for key in ["waits_because", "ended_because", "array", "reclaimable_from_ms"]
-        .into_iter()
-        .filter(|key| !view[key].is_null())
-    {
+    for key in CURRENT_KEYS.into_iter().filter(|key| !view[key].is_null()) {
         value[key] = view[key].clone();
     }
     // Not every token may read billing reports.
@@ -128,6 +134,7 @@ fn disruption_notice(console: &Console<'_>, shown: &LeaseWithNotice) -> Option<S
     let wait = lease.failover_at_ms.and(lease.waits_because.as_ref());
     notice
         .or(wait.map(|reason| format!("frozen; {}", render::plain(reason))))
+        .or_else(|| lease.mount_problem.as_deref().map(render::plain))
         .or_else(|| show::drain_notice(console, lease))
         .or_else(|| show::borrowing(console, lease))
 }

@@ -53,6 +53,7 @@ pub(super) fn describe(set: &FieldsSet, node: Option<String>) -> String {
         Entity::Cluster if let Some(nodes) = fields.awaited_disks => {
             format!("leases wait for surviving disks; nodes yet to join: {nodes}")
         }
+        Entity::Cluster if fields.shared_roots.is_some() => "the shared roots were changed".to_owned(),
         Entity::Cluster if fields.topology.is_some() => "the network topology was changed".to_owned(),
         Entity::Cluster => match fields.maintenance.as_deref() {
             Some(run) => {

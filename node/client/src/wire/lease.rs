@@ -375,6 +375,9 @@ pub struct LeaseView {
     /// Present if its GPUs are borrowed: the time from which a lease within its guarantee may take them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reclaimable_from_ms: Option<u64>,
+    /// Present while one of its nodes cannot use one of its shared volumes or host paths.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub mount_problem: Option<String>,
     /// Policy for the workload while its node is partitioned.
     pub isolation: Isolation,
     /// Maximum total cost.

@@ -227,7 +227,7 @@ pub struct VolumeView {
     pub ssh: Option<String>,
     /// A workspace's links.
     pub links: Vec<LinkView>,
-    /// The leases that read a snapshot of it.
+    /// The leases that read a snapshot of it, or all that mount a shared volume.
     pub readers: Vec<LeaseId>,
     /// The size of its current snapshot.
     pub bytes: u64,
@@ -274,6 +274,13 @@ pub struct VolumeView {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     #[schema(required = false)]
     pub node_lost: bool,
+    /// The shared root that has its files, if it is a shared volume. Its sizes are then as last measured.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub root: Option<Name>,
+    /// It is its owner's home directory.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[schema(required = false)]
+    pub home: bool,
 }
 
 impl VolumeView {

@@ -167,6 +167,7 @@ export function Details({ lease }: { lease: LeaseView }): JSX.Element {
             : row(t("Expires"), lease.expires_ms, time),
           row(t("Cost cap"), lease.cap_micros, (micros) => money(micros, lease.currency, true)),
           row(t("Reservation"), lease.reservation),
+          row(t("Unavailable volume"), lease.mount_problem),
           row(t("Borrowed GPUs, reclaimable from"), lease.reclaimable_from_ms, time),
           row(t("Image"), job?.image?.name),
           row(t("Secrets"), job?.secrets?.join(", ")),

@@ -67,7 +67,8 @@ export function hardware(view: View): string {
 }
 
 /** The age of the last save, if a node may have newer files (`dirty_on`). A node failure would lose those. */
-export function saved({ dirty_on, snapshot, saved_ms, as_of_ms }: View): string {
+export function saved({ dirty_on, snapshot, saved_ms, as_of_ms, root }: View): string {
+  if (root) return t("On shared file system {root}", { root });
   if (!snapshot) return t("No snapshot");
   return dirty_on ? t("{time} ago", { time: duration(as_of_ms - saved_ms) }) : t("Up to date");
 }

@@ -29,6 +29,7 @@ export const health = {
   Recomputation: "重复计算",
   Stall: "停滞",
   "Stall limit": "停滞时限",
+  "Unavailable volume": "不可用的存储卷",
   "Borrowed GPUs, reclaimable from": "借用的 GPU，可回收时间",
   "Fails over after": "故障转移等待时间",
   "Standby nodes": "备用节点",

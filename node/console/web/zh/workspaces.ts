@@ -16,6 +16,7 @@ export const workspaces = {
   "Files saved": "文件保存",
   "{time} ago": "{time}前",
   "Up to date": "已全部保存",
+  "On shared file system {root}": "位于共享文件系统 {root}",
   "No snapshot": "无快照",
   "Reason for the last stop: {reason}": "上次停止的原因：{reason}",
   "it will be deleted on {time} without a top-up": "如不充值，将于 {time} 删除",

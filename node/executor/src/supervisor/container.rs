@@ -86,6 +86,7 @@ fn warn(error: io::Error) {
 fn prepare(container: &Container, spec: &Spec, run_dir: &Path, group: &Group) -> io::Result<Option<Baseline>> {
     let (extras, mut config) = (container.extras()?, container.config.clone());
     enter_bundle(run_dir).map_err(step("mount the bundle"))?;
+    mounts::host(&extras).map_err(step("mount"))?;
     network::enter(container.slirp.as_deref(), &extras).map_err(step("set up the network"))?;
     let (image, upper) = (ImageSetup::of(&config)?, run_dir.join(LAYER_DIR).join(UPPER_DIR));
     let root = extras.ids.map(|ids| ids.root);

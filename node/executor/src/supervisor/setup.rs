@@ -148,6 +148,38 @@ pub struct Extras {
     pub steps: Vec<Step>,
     /// Its network namespace only separates ports: the host's loopback and metadata services stay reachable.
     pub trusted_network: bool,
+    /// Host directories to mount in [`STAGE`].
+    #[doc(hidden)]
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub pinned: Vec<Pinned>,
+    /// Mount points of file systems that do not respond. The container does not get them, so that runc touches none.
+    #[doc(hidden)]
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub detached: Vec<PathBuf>,
+}
+
+/// A host directory that must still be the one that the daemon checked, since its file system may be unmounted meanwhile.
+#[doc(hidden)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Pinned {
+    /// Its path on the host.
+    pub source: PathBuf,
+    /// Its mount point in [`STAGE`].
+    pub name: String,
+    /// What the daemon found there.
+    pub identity: Identity,
+}
+
+/// Tells a directory from the one that an unmount uncovers, and from itself on a later mount.
+#[doc(hidden)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Identity {
+    /// Its device number, which a later mount may get too.
+    pub device: u64,
+    /// Its inode number.
+    pub inode: u64,
+    /// The ID of the daemon's mount. Since Linux 6.8, no later mount gets the same.
+    pub mount: u64,
 }
 
 /// The network namespace of a workload without a container. It is not in the [`Setup`], which an earlier release must still read.

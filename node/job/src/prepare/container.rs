@@ -22,7 +22,6 @@ use crate::network::{self, Network};
 use crate::oci::{self, Bind, Plan};
 use crate::scratch;
 use crate::secret::Values;
-use crate::tool::NODE_FAULT;
 use crate::tree::{Dir, normal};
 
 /// Variables that select a library's network interface. The default is the outbound one, whose address is the same on
@@ -74,7 +73,8 @@ impl RunRequirements {
         // privileges.
         if let Some(ids) = self.id_map.filter(|ids| image.is_none() && ids.base.is_some()) {
             (user.uid, user.gid) = (ids.root, ids.root);
-            user.account = Some((self.tenant().to_string(), oci::WORKSPACE.to_owned()));
+            let home = self.shared_home().map_or(oci::WORKSPACE, String::as_str);
+            user.account = Some((self.tenant().to_string(), home.to_owned()));
         }
         Ok(Plan {
             directory: self.request.folder.clone(),
@@ -135,7 +135,8 @@ impl RunRequirements {
         let imex_channel = (context.state)().imex_channel(self.request.run.lease);
         plan.devices = self.devices.of_run(context, leased, has_rdma, imex_channel)?;
         record::write_atomic(&self.request.folder, EDITS_FILE, &plan.devices)?;
-        let volumes = self.volumes(context)?;
+        let volumes;
+        (plan.pinned, volumes) = self.pin(context)?;
         plan.file_bytes_max = volumes
             .iter()
             .all(|bind| !bind.writable)
@@ -209,23 +210,6 @@ impl RunRequirements {
         plan.image_home = of_image.filter(|_| root.is_some() || plan.home.as_deref() == Some(oci::WORKSPACE));
     }
 
-    fn volumes(&self, context: &JobContext) -> io::Result<Vec<Bind>> {
-        // The replicated report is empty for a moment after a daemon restart.
-        let probed = self.job.volumes.first().and_then(|_| self.devices.containers(context));
-        let containers = probed.as_ref();
-        let binds = self.job.volumes.iter().map(|volume| {
-            let shared = containers.and_then(|containers| containers.shares(self.tenant(), volume));
-            let shared = shared
-                .ok_or_else(|| io::Error::new(NODE_FAULT, format!("this node no longer shares {}", volume.source)))?;
-            Ok(Bind::new(
-                &shared.path,
-                &volume.target,
-                volume.writable.unwrap_or(shared.writable),
-            ))
-        });
-        binds.collect()
-    }
-
     /// Shows the inputs in an image's own `WORKDIR` too, because their paths are relative to the working directory.
     fn inputs(&self, cwd: &Path) -> io::Result<Vec<Bind>> {
         let work = self.request.folder.join(WORK_DIR);
@@ -284,12 +268,11 @@ impl RunRequirements {
             .and_then(|image| image.get("HOME"))
             .or(account)
             .filter(|_| as_docker);
+        let own_files = self.shared_home().map_or(oci::WORKSPACE, String::as_str);
+        let home = self.shared_home().or(home).map_or(own_files, String::as_str);
         let mut overrides = vec![
-            ("HOME", home.map_or(oci::WORKSPACE, String::as_str).to_owned()),
-            (
-                "PATH",
-                format!("{path}:{}/.local/bin:{}", oci::WORKSPACE, oci::PROGRAMS),
-            ),
+            ("HOME", home.to_owned()),
+            ("PATH", format!("{path}:{own_files}/.local/bin:{}", oci::PROGRAMS)),
         ];
         overrides.retain(|(name, _)| self.variable(name).is_none());
         overrides.push(("HOLDFAST_CHECKPOINT_DIR", oci::CHECKPOINTS.to_owned()));

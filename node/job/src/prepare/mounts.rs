@@ -1,4 +1,4 @@
-//! Sets up a run's mounts: its root (a workspace or a saved image) and its named volumes.
+//! Sets up a run's mounts: its root (a workspace or a saved image), its named volumes and its host paths.
 //!
 //! A run is one attempt of a lease on this node. A writable mount uses the volume's working copy, which is saved as
 //! snapshots. A read-only volume uses a shared copy of a snapshot. A root that is not saved gets a private copy.
@@ -6,20 +6,25 @@
 use std::fs;
 use std::io;
 use std::os::unix::fs::{chown, symlink};
+use std::path::Path;
 
 use holdfast_checkpoint::Error;
 use holdfast_executor::supervisor::pause;
 use holdfast_executor::supervisor::record::WORK_DIR;
-use holdfast_executor::supervisor::setup::{LAYER_DIR, Setup, WORKSPACE_PATH, WORKSPACE_VARIABLE};
+use holdfast_executor::supervisor::setup::{LAYER_DIR, Pinned, STAGE, Setup, WORKSPACE_PATH, WORKSPACE_VARIABLE};
+use holdfast_proto::lease::LeaseKind;
 use holdfast_proto::volume::Mount;
+use holdfast_proto::volume::shared::SharedAccess;
+use holdfast_storage::machine::volume::VolumeRef;
 use rustix::thread::CapabilitySet;
 
 use super::RunRequirements;
 use crate::context::{JobContext, MOUNTS_DIR, TMP_DIR};
 use crate::oci::Bind;
 use crate::preparation::Preparation;
+use crate::shared::{STAGED_PREFIX, SharedVolume};
 use crate::tool::NODE_FAULT;
-use crate::{failed, scratch, volume};
+use crate::{failed, mount_check, scratch, volume};
 
 impl RunRequirements {
     /// Returns the mount of the run's workspace or saved image.
@@ -81,7 +86,13 @@ impl RunRequirements {
         [WORK_DIR, LAYER_DIR, TMP_DIR]
             .iter()
             .for_each(|name| scratch::discard(context, &run_dir.join(name)));
-        let mounted = self.fields.mounts.iter().flatten().map(|mount| {
+        let with_snapshots = self
+            .fields
+            .mounts
+            .iter()
+            .flatten()
+            .filter(|mount| mount.access.is_none());
+        let mounted = with_snapshots.map(|mount| {
             fs::create_dir_all(run_dir.join(MOUNTS_DIR))
                 .and_then(|()| self.mount_one(preparation, mount, owner))
                 .map_err(|error| self.classify_restore_error(context, &error))
@@ -125,6 +136,51 @@ impl RunRequirements {
                 .try_for_each(|name| symlink(directory.join(name), run_dir.join(name)))?;
         }
         Ok((!mount.is_root()).then(|| Bind::new(work, &mount.target, mount.writable)))
+    }
+
+    /// Returns the mount point of its owner's home directory.
+    pub(super) fn shared_home(&self) -> Option<&String> {
+        let mut mounts = self.fields.mounts.iter().flatten();
+        Some(&mounts.find(|mount| mount.access == Some(SharedAccess::Home))?.target)
+    }
+
+    /// Checks the run's host paths and shared volumes, and returns each with its bind mount.
+    pub(super) fn pin(&self, context: &JobContext) -> io::Result<(Vec<Pinned>, Vec<Bind>)> {
+        // The replicated report is empty for a moment after a daemon restart.
+        let containers = self.job.volumes.first().and_then(|_| self.devices.containers(context));
+        let host_paths = self.job.volumes.iter().enumerate().map(|(index, volume)| {
+            let shared = containers.as_ref().and_then(|all| all.shares(self.tenant(), volume));
+            let shared = shared
+                .ok_or_else(|| io::Error::new(NODE_FAULT, format!("this node no longer shares {}", volume.source)))?;
+            let pinned = mount_check::pin(context, &shared.path, format!("host-path-{index}"))?;
+            Ok((pinned, &volume.target, volume.writable.unwrap_or(shared.writable)))
+        });
+        let mounts = self
+            .fields
+            .mounts
+            .iter()
+            .flatten()
+            .filter(|mount| mount.access.is_some());
+        let volumes = mounts.enumerate().map(|(index, mount)| {
+            let id = (context.state)().volume(&mount.of(self.tenant())).map(VolumeRef::id);
+            let volume = SharedVolume::find(context, id.map_err(io::Error::other)?)?.ok_or(io::ErrorKind::NotFound)?;
+            // A job would wait for the quota, but a stopped instance is replaced.
+            let is_service = self.request.work.requested.kind == LeaseKind::Service;
+            let writable = mount.may_write() && !(is_service && volume.is_over_quota());
+            Ok((
+                volume.pin(context, format!("{STAGED_PREFIX}{index}"))?,
+                &mount.target,
+                writable,
+            ))
+        });
+        let with_bind = |(pinned, target, writable): (Pinned, &String, bool)| {
+            let bind = Bind::new(Path::new(STAGE).join(&pinned.name), target, writable);
+            (pinned, bind)
+        };
+        host_paths
+            .chain(volumes)
+            .map(|found: io::Result<_>| found.map(with_bind))
+            .collect()
     }
 
     /// Gives a plain process the same path on every node and in every fork, because virtual environments record it.

@@ -199,7 +199,8 @@ impl State {
     }
 
     /// Returns the leases that hold GPUs, in order, without looking at the queue.
-    pub(in crate::machine) fn placed_leases(&self) -> impl Iterator<Item = &Arc<Lease>> {
+    #[doc(hidden)]
+    pub fn placed_leases(&self) -> impl Iterator<Item = &Arc<Lease>> {
         let mut ids: Vec<LeaseId> = self.index.on_node.keys().map(|(_, lease)| *lease).collect();
         ids.sort_unstable();
         ids.dedup();

@@ -234,7 +234,7 @@ impl State {
                 .filter(|_| lease.expires.is_none());
             // Reserved GPUs are billed during preparation, so the preparation hold does not apply to uncharged leases.
             let cause = *holds.find(|cause| !is_free || **cause != Cause::Preparation)?;
-            let can_delete = self.mounts_of(lease.id()).iter().any(|mount| mount.writable)
+            let can_delete = self.mounts_of(lease.id()).iter().any(|mount| mount.may_write())
                 && self.may_clean_up(&requested.tenant, &requested.request);
             (cause != Cause::Storage || !(can_delete || self.is_instance(lease))).then_some(cause)
         })

@@ -17,11 +17,12 @@ use holdfast_proto::port::BLOCKED_PATHS_MAX;
 use holdfast_proto::rejection::Rejection;
 use holdfast_proto::service::ServiceAction;
 use holdfast_proto::time::Span;
+use holdfast_proto::volume::shared::ROOTS_MAX;
 use holdfast_proto::{stall, version};
 
 use super::super::draft::Draft;
 use super::super::state::{Lease, State};
-use super::volume::mount;
+use super::volume::{mount, shared};
 use super::{checkpoint, guarantee, job, validate};
 
 /// Exceeds the number of cgroup controllers.
@@ -248,6 +249,10 @@ fn check_host(host: &HostReport) -> Result<(), Rejection> {
         let mut texts = problems.chain(paths).chain([&containers.architecture]);
         texts.try_for_each(|text| validate::text("containers", text))?;
     }
+    validate::within("mounts", host.mounts.len(), 0..=VOLUMES_MAX + ROOTS_MAX)?;
+    for text in host.mounts.keys().chain(host.mounts.values().flatten()) {
+        validate::text("mounts", text)?;
+    }
     validate::within("died_handling", host.died_handling.len(), 0..=DIED_HANDLING_MAX)?;
     validate::within("blocked_paths", host.blocked_paths.len(), 0..=BLOCKED_PATHS_MAX)?;
     validate::within("gpus", host.gpus.len(), 0..=NODE_DEVICES_MAX)?;
@@ -279,6 +284,7 @@ pub(super) fn store(draft: &mut Draft, command: &Command, fields: &Fields) {
         if let Some(host) = &fields.host {
             record_lapsed_features(draft, &entity, host);
         }
+        shared::add_home(draft, command, &mut fields);
         let has_dependencies = fields.dependencies().next().is_some();
         if let Some((mounts, lease)) = fields.mounts.as_mut().zip(draft.state().leases.get(&lease)) {
             // Dependencies may still write the lease's volumes, so those snapshots are pinned when its gate opens.

@@ -195,6 +195,7 @@ pub(super) fn set(draft: &mut Draft, principal: &Principal, setting: &Setting) -
         }
         Setting::Standby(lease, epoch, nodes) => return super::failover::set_standby(draft, *lease, *epoch, nodes),
         Setting::Topology(topology) => return super::topology::set(draft, topology),
+        Setting::SharedRoot(name, action) => return super::volume::shared::decide_root(draft, name, action),
         Setting::Checks(node, results) => return super::check::report(draft, *node, results),
         Setting::SignIn { token, person } => return token::sign_in(draft, token, person),
         Setting::OwnToken(requested) => return token::create_own(draft, principal, requested, None),

@@ -93,7 +93,7 @@ fn deleted_from(state: &State, command: &Command, user: &str) -> Option<Entity> 
 }
 
 /// Returns the existing service, array or workspace whose owner a command's leases inherit.
-fn parent(state: &State, command: &Command, fields: &Fields) -> Option<Entity> {
+pub(super) fn parent(state: &State, command: &Command, fields: &Fields) -> Option<Entity> {
     let tenant = match command {
         Command::Service { service, .. } => {
             return state.services.contains_key(service).then(|| service_entity(service));
@@ -235,6 +235,7 @@ impl Member<'_> {
                 VolumeAction::Create { source, .. } => source.iter().try_for_each(|source| {
                     self.may_use(&Entity::Volume(VolumeName::new(self.tenant, source.kind, &source.name)))
                 }),
+                VolumeAction::CreateShared { .. } => Ok(()),
                 // A mirror and a later start run with the owner's credentials.
                 VolumeAction::SetMirror(_)
                 | VolumeAction::SetRequest(_)
@@ -399,7 +400,12 @@ pub(super) fn store(draft: &mut Draft, principal: &Principal, command: &Command)
             _ => return,
         },
         Command::Set { setting } => match &**setting {
-            Setting::Volume(name, action) if matches!(**action, VolumeAction::Create { .. }) => {
+            Setting::Volume(name, action)
+                if matches!(
+                    **action,
+                    VolumeAction::Create { .. } | VolumeAction::CreateShared { .. }
+                ) =>
+            {
                 Entity::Volume(name.clone())
             }
             Setting::SshKey(tenant, name, Some(_)) => Entity::SshKey(tenant.clone(), name.clone()),

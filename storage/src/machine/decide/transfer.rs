@@ -12,7 +12,7 @@ use holdfast_proto::version::RELEASE_0_4;
 use super::super::State;
 use super::super::billing::funds::Gauge;
 use super::super::draft::Draft;
-use super::{fields, owner, validate};
+use super::{fields, owner, validate, volume};
 
 pub(super) fn decide(draft: &mut Draft, tenant: &TenantId, resource: &Resource, user: &str) -> Result<(), Rejection> {
     validate::cluster_version(draft.level(), RELEASE_0_4, "transfers of ownership")?;
@@ -52,6 +52,9 @@ pub(super) fn decide(draft: &mut Draft, tenant: &TenantId, resource: &Resource, 
     let children = leases.into_iter().map(Entity::Lease).filter(|lease| *lease != entity);
     for entity in Vec::from_iter(children).into_iter().chain([entity.clone()]) {
         fields::change(draft, entity, |fields| fields.owner = Some(user.to_owned()));
+    }
+    if let Entity::Volume(name) = &entity {
+        volume::shared::end_home(draft, name);
     }
     Ok(())
 }

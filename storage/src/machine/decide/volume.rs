@@ -5,6 +5,7 @@ pub(super) mod interruption;
 mod mirror;
 pub(super) mod mount;
 mod rename;
+pub(super) mod shared;
 mod snapshot;
 pub(super) mod unpaid;
 
@@ -69,16 +70,25 @@ pub(super) fn decide(
     if let VolumeAction::Create { image, request, source } = action {
         return create(draft, project, name, image.as_ref(), request, source.as_ref());
     }
+    if let VolumeAction::CreateShared { root, home, key } = action {
+        return shared::create(draft, project, name, (root.as_ref(), *home, *key));
+    }
+    change(draft, name, action)
+}
+
+fn change(draft: &mut Draft, name: &VolumeName, action: &VolumeAction) -> Result<(), Rejection> {
     let (state, volume) = (draft.state(), draft.state().volume(name)?);
     let mut change = Change::of(volume);
     match action {
-        VolumeAction::Create { .. } => unreachable!("decided above"),
+        VolumeAction::Create { .. } | VolumeAction::CreateShared { .. } => unreachable!("decided by the caller"),
+        VolumeAction::Measure(size) => return shared::measure(draft, name, size),
         VolumeAction::Report(copy, report) => return snapshot::report(draft, name, *copy, report),
         VolumeAction::Delete => {
             check_unused(state, volume)?;
             remove(draft, name);
             return Ok(());
         }
+        _ if volume.record.on_root.is_some() => return Err(volume.conflict(VolumeProblem::Shared)),
         VolumeAction::Rename(to) => return rename::decide(draft, name, to),
         VolumeAction::SetImage { image, request } => {
             change.record.request = checked_request(request)?;
@@ -163,14 +173,8 @@ fn checked_request(request: &str) -> Result<String, Rejection> {
     validate::within("bytes of the request", request.len(), 0..=REQUEST_BYTES_MAX).map(|()| request.to_owned())
 }
 
-fn create(
-    draft: &mut Draft,
-    project: Option<&ProjectId>,
-    name: &VolumeName,
-    image: Option<&Image>,
-    request: &str,
-    source: Option<&VolumeSource>,
-) -> Result<(), Rejection> {
+/// Checks the name, the project and the tenant's number of volumes.
+fn check_new(draft: &Draft, project: Option<&ProjectId>, name: &VolumeName) -> Result<(), Rejection> {
     check_name(draft, name)?;
     let count = draft
         .state()
@@ -182,7 +186,18 @@ fn create(
         count + 1,
         0..=VOLUMES_MAX,
     )?;
-    project.map_or(Ok(()), |project| validate::name(draft.level(), "project", project))?;
+    project.map_or(Ok(()), |project| validate::name(draft.level(), "project", project))
+}
+
+fn create(
+    draft: &mut Draft,
+    project: Option<&ProjectId>,
+    name: &VolumeName,
+    image: Option<&Image>,
+    request: &str,
+    source: Option<&VolumeSource>,
+) -> Result<(), Rejection> {
+    check_new(draft, project, name)?;
     let (state, mut record, mut status) = (draft.state(), Volume::default(), VolumeStatus::default());
     (record.index, record.created, record.project) = (draft.index(), draft.at(), project.cloned());
     (record.image, record.request, status.saved) = (image.cloned(), checked_request(request)?, draft.at());
@@ -192,6 +207,9 @@ fn create(
     let (mut copied, mut warning, mut omits_layer) = (None, None, false);
     if let Some(source) = source {
         let original = state.volume(&VolumeName::new(&name.tenant, source.kind, &source.name))?;
+        if original.record.on_root.is_some() {
+            return Err(original.conflict(VolumeProblem::Shared));
+        }
         if (source.kind == VolumeKind::Volume) != (name.kind == VolumeKind::Volume) {
             return Err(validate::out_of_range(
                 "source",
@@ -319,12 +337,7 @@ fn check_import(draft: &Draft, volume: VolumeRef<'_>, id: LeaseId, snapshot: &Ne
     }
     checkpoint::check_holders(draft, &snapshot.shard)?;
     let added = snapshot.shard.bytes.saturating_sub(snapshot.shared_bytes);
-    check_growth(
-        state,
-        volume.name,
-        (volume.record.project.as_ref(), state.owner_of(id.index)),
-        added,
-    )
+    state.check_upload(volume, added)
 }
 
 fn check_no_writer(state: &State, volume: VolumeRef<'_>) -> Result<(), Rejection> {
@@ -395,6 +408,9 @@ pub(super) fn remove(draft: &mut Draft, name: &VolumeName) {
     let (mut change, mut record, mut removal) = (Change::of(volume), Volume::default(), Fields::default());
     (record.index, record.created, record.deleted) = (change.record.index, change.record.created, true);
     removal.volume = Some(Box::new(record));
+    if let Some(on_root) = &change.record.on_root {
+        shared::queue_removal(draft, on_root);
+    }
     change.files = CheckpointSet::new(name.tenant.clone());
     change.files.expires = Some(draft.at());
     change.emit(draft);

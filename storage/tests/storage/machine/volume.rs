@@ -5,6 +5,7 @@ use holdfast_proto::command::Command;
 use holdfast_proto::id::Digest;
 use holdfast_proto::image::Image;
 use holdfast_proto::time::Timestamp;
+use holdfast_proto::volume::shared::Measurement;
 use holdfast_proto::volume::{NewSnapshot, SaveReport, VolumeAction, VolumeKind, VolumeName, VolumeSource};
 
 use super::words::Words;
@@ -95,7 +96,31 @@ pub(super) fn command(world: &mut World, words: &Words) -> Result<Command, Strin
             snapshot,
             warning: words.opt("warning").map(str::to_owned),
         }),
-        other => return Err(format!("unknown action `{other}`")),
+        _ => shared_action(world, words, &name)?,
     };
     Ok(action.on(name))
+}
+
+fn shared_action(world: &mut World, words: &Words, name: &VolumeName) -> Result<VolumeAction, String> {
+    Ok(match words.get("do")? {
+        "create-shared" => VolumeAction::CreateShared {
+            root: None,
+            home: words.opt("home").is_some(),
+            key: 7,
+        },
+        "measure" => {
+            let shared = world
+                .machine
+                .state()
+                .volume(name)
+                .unwrap()
+                .record
+                .on_root
+                .clone()
+                .unwrap();
+            let (node, bytes) = (world.node(words.get("node")?), words.number("mib")? << 20);
+            VolumeAction::Measure(Measurement::new(node, shared.directory, bytes, None))
+        }
+        other => return Err(format!("unknown action `{other}`")),
+    })
 }

@@ -174,7 +174,11 @@ impl StoredVolume {
                     continue;
                 };
                 let done = sent.load(Relaxed).min(total_bytes);
-                let verb = if done < total_bytes { "Uploading" } else { "Replicating" };
+                let verb = if done < total_bytes || self.view.root.is_some() {
+                    "Uploading"
+                } else {
+                    "Replicating"
+                };
                 // The total is one too high, so that the bar stays visible during replication.
                 console.progress(
                     &format!("{verb} {}", render::size(total_bytes)),

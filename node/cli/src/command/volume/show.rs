@@ -64,11 +64,20 @@ fn owner(view: &VolumeView) -> String {
 }
 
 fn age(view: &VolumeView) -> String {
+    if view.root.is_some() {
+        return String::new();
+    }
     format!("{} ago", render::duration(view.as_of_ms.saturating_sub(view.saved_ms)))
+}
+
+fn shared_root(view: &VolumeView) -> Option<String> {
+    let home = view.home.then(|| format!(", as /home/{}", view.name));
+    Some(format!("{}{}", view.root.as_ref()?, join(home)))
 }
 
 fn note(view: &VolumeView) -> String {
     let mut notes = Vec::from_iter(activity(view).or_else(|| view.stopped_because.clone()));
+    notes.extend(shared_root(view).map(|root| format!("on shared root {root}")));
     notes.extend(view.warnings.first().cloned());
     notes.join("; ")
 }
@@ -187,6 +196,7 @@ pub(super) fn details(console: &Console<'_>, view: &VolumeView) -> String {
         .dirty_on
         .as_ref()
         .map(|node| format!("; later changes are only on {node}"));
+    let saved = (view.root.is_none()).then(|| format!("{} ({}){}", at(view.saved_ms), age(view), join(newer)));
     let restart = view.restart.as_ref().map(|restart| {
         let files = restart.files_from_ms.map(|from| format!("went back to {}", at(from)));
         let files = files.as_deref().unwrap_or("were kept");
@@ -223,10 +233,14 @@ pub(super) fn details(console: &Console<'_>, view: &VolumeView) -> String {
     }));
     rows.extend(saved_option_rows(view));
     rows.extend([
-        ("readers", join(&view.readers)),
+        ("shared root", join(shared_root(view))),
+        (
+            if view.root.is_some() { "leases" } else { "readers" },
+            join(&view.readers),
+        ),
         ("size", size(view.bytes)),
         ("billed size", size(view.billed_bytes)),
-        ("saved", format!("{} ({}){}", at(view.saved_ms), age(view), join(newer))),
+        ("saved", join(saved)),
         ("snapshot", join(view.snapshot.as_ref().map(|head| head.id))),
         ("replicas", join(view.snapshot.as_ref().map(replicas))),
         (

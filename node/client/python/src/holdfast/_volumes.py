@@ -117,9 +117,23 @@ class SavedImages(_Collection[Volume]):
 class Volumes(_Directories[Volume]):
     """`Client.volumes`: durable directories that leases mount with `volumes=["NAME:/data"]`."""
 
-    def create(self, name: str, *, tenant: str | None = None, request_id: str | None = None) -> Volume:
-        """Creates an empty volume."""
-        self._write("POST", "/v1/volumes", tenant, request_id, {"name": name})
+    def create(
+        self,
+        name: str,
+        *,
+        shared: bool | str = False,
+        home: bool = False,
+        tenant: str | None = None,
+        request_id: str | None = None,
+    ) -> Volume:
+        """Creates an empty volume.
+
+        `shared` puts it on the cluster's shared root, or on the one that it names, for any number of writers. `home`
+        does so too, and mounts it in all your workloads.
+        """
+        root = shared if isinstance(shared, str) else None
+        params = {"tenant": tenant, "root": root, "shared": "true" if shared else None, "home": "true" if home else None}
+        self._transport.call("POST", "/v1/volumes", params, {"name": name}, checked_request_id(request_id))
         return self.get(name, tenant=tenant)
 
 

@@ -13,7 +13,7 @@ use std::path::Path;
 use holdfast_base::tree::Dir;
 use nix::errno::Errno;
 use nix::libc;
-use nix::mount::{MsFlags, mount};
+use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sched::{CloneFlags, unshare};
 use nix::sys::signal::{Signal, kill};
 use nix::sys::stat::{Mode, SFlag, makedev, mknod};
@@ -95,6 +95,26 @@ fn bind(source: &Path, target: &Path, restrictions: u64, user_ns: Option<&File>)
         ))?;
     }
     Ok(())
+}
+
+/// Mounts the pinned directories, and takes the detached file systems out of this namespace.
+pub(super) fn host(extras: &Extras) -> io::Result<()> {
+    for pinned in &extras.pinned {
+        let found = bind(&pinned.source, pinned.name.as_ref(), 0, None).and_then(|()| fs::metadata(&pinned.name));
+        let expected = (pinned.identity.device, pinned.identity.inode);
+        let checked = found.and_then(|found| match (found.dev(), found.ino()) == expected {
+            true => Ok(()),
+            false => Err(io::Error::other("its file system was unmounted")),
+        });
+        checked.map_err(|error| io::Error::other(format!("{}: {error}", pinned.source.display())))?;
+    }
+    extras.detached.iter().try_for_each(|point| {
+        match umount2(point, MntFlags::MNT_DETACH | MntFlags::UMOUNT_NOFOLLOW) {
+            // It went with its parent, or the operator has unmounted it.
+            Ok(()) | Err(Errno::EINVAL | Errno::ENOENT) => Ok(()),
+            Err(errno) => Err(errno.into()),
+        }
+    })
 }
 
 fn overlay(lower: &str, upper: &str, work: &str, target: &str) -> io::Result<()> {

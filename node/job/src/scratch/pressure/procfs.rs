@@ -2,9 +2,10 @@
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use holdfast_executor::enter;
+use rustix::fs::{AtFlags, CWD, StatxFlags, makedev, statx};
 
 use crate::scratch::children;
 
@@ -15,11 +16,13 @@ pub(super) fn unlinked(directory: &Path) -> u64 {
         .into_iter()
         .flat_map(|pid| ["fd", "map_files"].map(|list| children(format!("/proc/{pid}/{list}").as_ref())))
         .flatten();
+    // Without this flag, a file on a hung file server would block the check of every workload.
+    let stat = |fd: PathBuf| statx(CWD, fd, AtFlags::STATX_DONT_SYNC, StatxFlags::BASIC_STATS).ok();
     let files = open
-        .filter_map(|fd| fd.metadata().ok())
-        .filter(|file| file.nlink() == 0 && file.dev() == device);
+        .filter_map(stat)
+        .filter(|file| file.stx_nlink == 0 && makedev(file.stx_dev_major, file.stx_dev_minor) == device);
     files
-        .map(|file| (file.ino(), file.blocks() * 512))
+        .map(|file| (file.stx_ino, file.stx_blocks * 512))
         .collect::<BTreeMap<_, _>>()
         .values()
         .sum()

@@ -48,7 +48,9 @@ pub(in crate::machine::decide) fn check(draft: &Draft, create: &CreateLease, fie
                 others.chain(job.volumes.iter().map(|shared| &shared.target)),
             )?;
         }
-        if mount.writable {
+        if mount.access.is_some() || volume.record.on_root.is_some() {
+            super::shared::check_mount(state, volume, mount, create)?;
+        } else if mount.writable {
             check_writer(state, volume, create, fields)?;
         } else {
             validate::within("number of snapshots in use", volume.files.list.len(), 0..=SNAPSHOTS_MAX)?;
@@ -79,16 +81,18 @@ fn check_target<'a>(
         "at an absolute path outside /proc, /sys, /dev and /holdfast",
     )?;
     // Whatever is written to a hidden mount would end up elsewhere.
-    let overlaps = |other: &String| {
-        let [own, other] = [target, other].map(|path| relative_parts(path.trim_start_matches('/')).unwrap_or_default());
-        own.starts_with(&other) || other.starts_with(&own)
-    };
     require(
-        !others.any(overlaps),
+        !others.any(|other| overlaps(target, other)),
         volume,
         &given,
         "at a path that overlaps no other volume's",
     )
+}
+
+/// Whether one of two mount points is at or below the other.
+pub(super) fn overlaps(one: &str, other: &str) -> bool {
+    let [one, other] = [one, other].map(|path| relative_parts(path.trim_start_matches('/')).unwrap_or_default());
+    one.starts_with(&other) || other.starts_with(&one)
 }
 
 fn check_root(volume: VolumeRef<'_>, mount: &Mount, create: &CreateLease, job: &Job) -> Result<(), Rejection> {

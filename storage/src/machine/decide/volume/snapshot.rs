@@ -23,7 +23,7 @@ use crate::machine::draft::Draft;
 use crate::machine::volume::history;
 
 /// How much a volume may grow while its tenant is over the quota: enough to log in and delete files.
-const OVER_QUOTA_BYTES: u64 = 64 << 20;
+pub(super) const OVER_QUOTA_BYTES: u64 = 64 << 20;
 
 pub(super) fn warning_of(list: &[ShardedCheckpoint], id: u64) -> Option<String> {
     list.iter()
