@@ -137,8 +137,9 @@ pub struct Scheduler {
     backoffs: BTreeMap<LeaseId, (u32, Option<u64>)>,
     /// When each lease's backfill hold was last computed, and the result.
     backfill: BTreeMap<LeaseId, (u64, Option<BackfillHold>)>,
-    /// The same for the plans of the leases that reclaim GPUs.
+    /// The plans of the leases that reclaim GPUs, each with the number of its round.
     reclaims: BTreeMap<LeaseId, (u64, Option<reclaim::Reclaim>)>,
+    reclaim_round: reclaim::Round,
     /// The observed request mix. `models` is its model numbering, and `last_counted` the last lease in it.
     mix: Mix,
     models: Vec<ModelName>,
@@ -301,6 +302,7 @@ impl Scheduler {
         let cache = CapacityCache::of(self.cache.take(), state, &self.mix, pending, stamp);
         let mut pass = Pass::new(cache);
         let mut commands = Vec::new();
+        self.reclaim_round.advance(now_ms);
         self.reasons_left = (REASON_NODES_MAX / state.nodes.len().max(1)).max(1);
         let services = state.services.values();
         let mut vacancies = Vec::from_iter(services.flat_map(|service| state.vacancies(service, stamp)));
@@ -339,6 +341,7 @@ impl Scheduler {
         } else {
             self.backlog = Backlog::default();
         }
+        commands.extend(self.reclaim_round.choose(pass.reclaim_stops));
         self.cache = Some(pass.cache);
         commands
     }

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use holdfast_proto::command::Command;
 use holdfast_proto::id::LeaseId;
 use holdfast_proto::lease::Plan;
 use holdfast_proto::placement::Allocation;
@@ -49,6 +50,8 @@ pub(crate) struct Pass {
     /// The victims of the guaranteed leases so far, and how many of those leases were planned afresh.
     pub(crate) reclaimed: BTreeSet<LeaseId>,
     pub(crate) reclaim_plans: usize,
+    /// The commands that stop each plan's borrowers now, with the GPUs that they free.
+    pub(crate) reclaim_stops: Vec<(u32, Vec<Command>)>,
     /// The GPUs that are held for them.
     pub(crate) reclaim_holds: Vec<(LeaseId, Vec<Allocation>)>,
 }
@@ -64,6 +67,7 @@ impl Pass {
             preempt_tries: 0,
             reclaimed: BTreeSet::new(),
             reclaim_plans: 0,
+            reclaim_stops: Vec::new(),
             reclaim_holds: Vec::new(),
         }
     }

@@ -2,6 +2,8 @@
 //!
 //! Each gets a plan: its victims, and the GPUs that it will have. Those are held until the last victim has stopped, or
 //! other leases would take the first ones and the victims would have stopped in vain. Plans do not wait for each other.
+//!
+//! All plans are made anew in one round, because each counts on the GPUs that the victims of the others leave over.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -33,6 +35,35 @@ pub(crate) struct Reclaim {
     /// Empty if the leases that are stopping already free enough.
     pub(crate) victims: Vec<LeaseId>,
     allocations: Vec<Allocation>,
+}
+
+/// The current round of plans.
+#[derive(Debug, Default)]
+pub(crate) struct Round {
+    number: u64,
+    ends_ms: u64,
+    /// The last round that has put off some of its stops.
+    put_off: Option<u64>,
+}
+
+impl Round {
+    /// Begins the next round if it is due.
+    pub(crate) fn advance(&mut self, now_ms: u64) {
+        if now_ms >= self.ends_ms {
+            (self.number, self.ends_ms) = (self.number + 1, now_ms + RECHECK_MS);
+        }
+    }
+
+    /// Returns the stops to propose, given those of each plan with the GPUs that they free. The largest go one round
+    /// ahead, since they may leave enough for the other plans.
+    pub(crate) fn choose(&mut self, mut stops: Vec<(u32, Vec<Command>)>) -> Vec<Command> {
+        if stops.len() > 1 && self.put_off.is_none_or(|number| number + 1 < self.number) {
+            stops.sort_by_key(|(gpus, _)| Reverse(*gpus));
+            stops.truncate(1);
+            (self.put_off, self.ends_ms) = (Some(self.number), 0);
+        }
+        stops.into_iter().flat_map(|(_, commands)| commands).collect()
+    }
 }
 
 impl Reclaim {
@@ -203,12 +234,16 @@ impl Scheduler {
             .context
             .filter(|LeaseContext(state, lease)| state.is_guaranteed(lease))?;
         let mut commands = Vec::new();
-        let next_ms = self
+        let Round { number, ends_ms, .. } = self.reclaim_round;
+        self.replan_at(ends_ms);
+        if self
             .reclaims
             .get(&lease.id())
-            .map_or(0, |(planned_ms, _)| planned_ms + RECHECK_MS);
-        if now_ms < next_ms || pass.reclaim_plans == PLANS_MAX {
-            self.replan_at(next_ms);
+            .is_some_and(|(round, _)| *round == number)
+        {
+            // Its plan is current.
+        } else if pass.reclaim_plans == PLANS_MAX {
+            self.replan_at(now_ms);
         } else {
             pass.reclaim_plans += 1;
             let plan_in = |view: &ClusterView| plan(view, demand, &pass.reclaimed, stamp);
@@ -217,8 +252,18 @@ impl Scheduler {
                 plan_in(&gaps)
             });
             commands.extend(planned.iter().flat_map(|planned| planned.commands(state, lease, stamp)));
-            self.reclaims.insert(lease.id(), (now_ms, planned));
-            self.replan_at(now_ms + RECHECK_MS);
+            let gpus_freed = |command: &Command| match command {
+                Command::DisplaceLease { lease: victim, .. } => (state.leases.get(victim))
+                    .filter(|victim| state.is_reclaim_due(victim, lease, stamp))
+                    .map(|victim| victim.devices),
+                _ => None,
+            };
+            let stops = Vec::from_iter(commands.extract_if(.., |command| gpus_freed(command).is_some()));
+            if !stops.is_empty() {
+                pass.reclaim_stops
+                    .push((stops.iter().filter_map(gpus_freed).sum(), stops));
+            }
+            self.reclaims.insert(lease.id(), (number, planned));
         }
         let Some((_, planned)) = self.reclaims.get(&lease.id()) else {
             // The next step plans it. Until then it must not preempt by other rules.

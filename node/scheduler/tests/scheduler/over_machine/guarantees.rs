@@ -1,6 +1,6 @@
 //! Guarantees and borrowing. Blue is the lender, and green has no guarantee unless a test gives it one.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use holdfast_proto::checkpoint::{CheckpointChange, Chunk, Shard, ShardedCheckpoint};
 use holdfast_proto::displacement::{Cause, OutrankedCause};
@@ -428,6 +428,66 @@ fn the_state_machine_rejects_a_reclaim_without_a_right_and_a_gpu_guaranteed_twic
     assert!(reclaim(&mut lab, guaranteed, entitled).contains("only borrowed"));
     lab.guarantee("blue", 0).unwrap();
     assert!(lab.cluster.state().borrowed(lab.lease(borrower)).is_empty());
+}
+
+#[test]
+fn a_borrower_is_spared_when_the_victim_of_a_later_lease_leaves_enough() {
+    let mut lab = Lab::new(&[8, 1], &[("blue", 6)]);
+    let (large, small) = (lab.run("green", 8, saves), lab.run("green", 1, saves));
+    lab.pass(30);
+    let leases = [1, 5].map(|gpus| lab.submit("blue", gpus, json!({}), plain));
+    lab.pass(2 * WAIT_S);
+    assert!(leases.into_iter().chain([small]).all(|lease| lab.is_active(lease)));
+    assert_eq!(lab.victims(), [large]);
+}
+
+/// As in KAI Scheduler's issue 1934: one tenant has the whole cluster when another, with the same guarantee, arrives.
+#[test]
+fn a_late_tenant_reclaims_its_guarantee_and_gets_more_only_as_leases_end() {
+    let mut lab = Lab::new(&[4, 4], &[("blue", 2), ("green", 2)]);
+    let first = Vec::from_iter((0..8).map(|_| lab.run("blue", 1, plain)));
+    lab.pass(30);
+    let late = Vec::from_iter((0..4).map(|_| lab.run("green", 1, plain)));
+    lab.pass(2 * WAIT_S);
+    let active = |lab: &Lab, leases: &[LeaseId]| leases.iter().filter(|lease| lab.is_active(**lease)).count();
+    assert_eq!((active(&lab, &first), active(&lab, &late)), (6, 2));
+    assert_eq!(lab.victims(), [first[7], first[6]]);
+    first[2..].iter().for_each(|lease| lab.release(*lease));
+    lab.pass(5);
+    assert_eq!((active(&lab, &first), active(&lab, &late)), (2, 4));
+}
+
+/// As in Kueue's issue 4028: a GPU is idle, but a borrower has all the cores of its node.
+#[test]
+fn a_guarantee_of_gpus_reclaims_the_cores_that_they_need() {
+    let mut lab = Lab::new(&[2], &[("blue", 1)]);
+    let all_cores = |create: &mut CreateLease| create.request.cpu_milli_per_device = 1_000_000;
+    let borrower = lab.run("green", 1, all_cores);
+    lab.pass(30);
+    assert!(lab.is_active(borrower));
+    let lease = lab.run("blue", 1, all_cores);
+    lab.pass(5);
+    assert!(lab.is_active(lease));
+    assert_eq!(lab.victims(), [borrower]);
+}
+
+/// As in Kueue's issue 6577: five GPUs are lacking, and no one tenant has borrowed that many.
+#[test]
+fn a_guarantee_is_reclaimed_from_several_tenants_and_leaves_them_theirs() {
+    let mut lab = Lab::new(&[5, 5], &[("blue", 5), ("green", 2), ("red", 2)]);
+    let leases = Vec::from_iter(
+        ["green", "red"]
+            .repeat(5)
+            .into_iter()
+            .map(|tenant| lab.run(tenant, 1, plain)),
+    );
+    lab.pass(30);
+    let lease = lab.run("blue", 5, plain);
+    lab.pass(5);
+    assert!(lab.is_active(lease));
+    let victims = BTreeSet::from_iter(lab.victims());
+    assert_eq!((victims.len(), lab.preempted.len()), (5, 5));
+    assert!(leases[..4].iter().all(|lease| !victims.contains(lease)));
 }
 
 /// Three tenants submit, save and release at random. The test keeps its own account of who is within a guarantee.
