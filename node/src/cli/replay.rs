@@ -6,6 +6,7 @@ pub(super) use holdfast_tools::replay::MixKnowledge;
 use holdfast_tools::replay::arrival::{Order, orders, repeated};
 use holdfast_tools::replay::chart::{Line, draw};
 pub(super) use holdfast_tools::replay::policy::PolicyName;
+use holdfast_tools::replay::sharing::{self, Sharing, SharingReport};
 use holdfast_tools::replay::{Outcome, churn, run, through_cluster};
 use holdfast_tools::table::TableError;
 use holdfast_tools::trace::{Inventory, Trace};
@@ -16,6 +17,9 @@ use super::error::{CliError, code};
 pub use super::node_syntax::ReplayArgs;
 use super::render;
 use super::terminal::Console;
+
+/// The total demand under `--tenants`, unless `--churn` gives it.
+const SHARING_LOAD_PERCENT: u8 = 95;
 
 /// Replays a trace and prints the results.
 ///
@@ -37,6 +41,17 @@ pub fn replay(args: ReplayArgs, console: &mut Console<'_>) -> Result<(), CliErro
             "warning: no node has {absent}, which {} asks for",
             args.pods.display()
         ));
+    }
+    if (args.churn.is_some() || args.tenants.is_some()) && trace.lasts_s.iter().all(|lasts| *lasts == 0) {
+        let (flag, path) = (args.tenants.map_or("--churn", |_| "--tenants"), args.pods.display());
+        let text = format!(
+            "holdfast replay: {flag} requires request durations: columns creation_time and \
+             deletion_time, in seconds, in {path}"
+        );
+        return Err(CliError::Usage(render::plain(&text)));
+    }
+    if let Some(tenants) = args.tenants {
+        return compare_sharing(&args, tenants, (&inventory, &trace), console);
     }
     if let Some(load) = args.churn {
         return compare_under_churn(&args, load, &inventory, &trace, console);
@@ -108,14 +123,6 @@ fn compare_under_churn(
     trace: &Trace,
     console: &mut Console<'_>,
 ) -> Result<(), CliError> {
-    if trace.lasts_s.iter().all(|lasts| *lasts == 0) {
-        let path = args.pods.display();
-        let text = format!(
-            "holdfast replay: --churn requires request durations: columns creation_time and \
-             deletion_time, in seconds, in {path}"
-        );
-        return Err(CliError::Usage(render::plain(&text)));
-    }
     let seed = args.seed.unwrap_or(1);
     let mut rows = Vec::new();
     for (done, policy) in args.policy.iter().enumerate() {
@@ -155,6 +162,51 @@ fn compare_under_churn(
     rows.iter().try_for_each(|(policy, report)| {
         console.print_json(&json!({ "policy": policy, "load": load, "churn": report }))
     })
+}
+
+/// Compares fixed quotas, borrowing and a common pool.
+fn compare_sharing(
+    args: &ReplayArgs,
+    tenants: u8,
+    (inventory, trace): (&Inventory, &Trace),
+    console: &mut Console<'_>,
+) -> Result<(), CliError> {
+    let (sample, load) = (sharing::sample(inventory), args.churn.unwrap_or(SHARING_LOAD_PERCENT));
+    let (nodes, gpus, minutes) = (sample.nodes.len(), sample.milli() / 1_000, sharing::CHECKPOINT_S / 60);
+    console.note(&format!(
+        "{tenants} tenants on {nodes} of {} nodes, with {gpus} GPUs at {load} % demand; jobs save every {minutes} minutes",
+        inventory.nodes.len()
+    ));
+    let (rules, mut reports) = (
+        [Sharing::FixedQuotas, Sharing::Borrowing, Sharing::CommonPool],
+        Vec::new(),
+    );
+    for (done, rule) in rules.into_iter().enumerate() {
+        console.progress(&render::variant_name(&rule), done, rules.len());
+        let report = sharing::run((&sample, trace), rule, (tenants.into(), load, args.seed.unwrap_or(1)));
+        reports.push(report.map_err(|error| CliError::Usage(holdfast_base::error::chain(&error)))?);
+    }
+    console.progress("", 1, 1);
+    if !console.json {
+        let head = [
+            "sharing",
+            "utilization",
+            "lost work",
+            "preemptions",
+            "longest wait within share",
+        ];
+        let row = |report: &SharingReport| {
+            vec![
+                render::variant_name(&report.sharing),
+                format!("{:.2} %", report.utilization),
+                format!("{:.2} %", report.lost_work),
+                report.preemptions.to_string(),
+                format!("{} s", report.wait_within_share_max_s),
+            ]
+        };
+        console.print(&render::table(console.width, &head, reports.iter().map(row)))?;
+    }
+    reports.iter().try_for_each(|report| console.print_json(&json!(report)))
 }
 
 fn table(width: u16, runs: &[(String, &Order, Outcome)]) -> String {

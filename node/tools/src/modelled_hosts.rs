@@ -141,6 +141,10 @@ impl ModelledHost {
         self.spec.node
     }
 
+    pub(crate) fn spec(&self) -> &NodeSpec {
+        &self.spec
+    }
+
     /// Returns the ID of the host that joins with `token`.
     #[must_use]
     pub fn joined_with(token: TokenId) -> NodeId {

@@ -11,6 +11,8 @@ pub mod check;
 pub mod churn;
 pub mod gangs;
 pub mod policy;
+#[doc(hidden)]
+pub mod sharing;
 pub mod through_cluster;
 
 use holdfast_base::env::OsClock;

@@ -84,12 +84,12 @@ const fn us(seconds: u64) -> u64 {
     seconds * 1_000_000
 }
 
-fn duration_us(trace: &Trace, row: usize) -> u64 {
+pub(super) fn duration_us(trace: &Trace, row: usize) -> u64 {
     us(trace.lasts_s[row].clamp(1, DURATION_MAX_S))
 }
 
 /// Returns the interarrival time that produces `load`, or 0 if no request needs a GPU.
-fn interarrival_us(inventory: &Inventory, trace: &Trace, load: u8) -> u64 {
+pub(super) fn interarrival_us(inventory: &Inventory, trace: &Trace, load: u8) -> u64 {
     let gpu_time =
         |(row, request): (usize, &Request)| u128::from(request.total_milli()) * u128::from(duration_us(trace, row));
     let total_gpu_time: u128 = trace.requests.iter().enumerate().map(gpu_time).sum();

@@ -87,7 +87,9 @@ pub async fn run(
     let order = arriving(inventory, &trace, &order);
     let pool = ModelledPool::start(program, host_file, inventory.nodes.len()).await?;
     let models: Vec<Name> = (inventory.models.iter().map(|model| model_name(model))).collect::<Result<_, _>>()?;
-    set_uniform_price(&pool, &models).await?;
+    // A new cluster starts at version 1.
+    let priced = pool.lane.issue(Command::SetTariff(uniform_tariff(&models, 2))).await;
+    priced.map_err(ModelledPoolError::from)?;
     let mut tenant = Tenant::new(&pool, inventory.nodes.len());
     let start_us = OsClock.boot_us();
     let mut grants = Vec::with_capacity(order.len());
@@ -103,9 +105,9 @@ pub async fn run(
     Ok(measure(inventory, &trace, order, &grants, elapsed_us))
 }
 
-/// Sets one price for all models. That includes those of the cordoned nodes, since a lease for any model is quoted for
+/// Has one price for all models. That includes those of the cordoned nodes, since a lease for any model is quoted for
 /// each.
-async fn set_uniform_price(pool: &ModelledPool, models: &[Name]) -> Result<(), ModelledPoolError> {
+pub(super) fn uniform_tariff(models: &[Name], version: u32) -> Tariff {
     let known = first_tariff().prices.into_iter().map(|price| price.model);
     let models: BTreeSet<Name> = models.iter().cloned().chain(known).collect();
     let price = |model: Name| Price {
@@ -113,14 +115,11 @@ async fn set_uniform_price(pool: &ModelledPool, models: &[Name]) -> Result<(), M
         plan: Plan::OnDemand,
         micros_per_device_hour: PRICE_MICROS,
     };
-    let tariff = Tariff {
-        // A new cluster starts at version 1.
-        version: 2,
+    Tariff {
+        version,
         currency: "USD".to_owned(),
         prices: models.into_iter().map(price).collect(),
-    };
-    pool.lane.issue(Command::SetTariff(tariff)).await?;
-    Ok(())
+    }
 }
 
 /// Submits leases and follows their events.
@@ -148,7 +147,12 @@ impl<'a> Tenant<'a> {
         request: &Request,
         models: &[Name],
     ) -> Result<Option<Grant>, ClusterReplayError> {
-        let response = self.pool.lane.issue(lease_command(request, models)).await;
+        let tenant = "default".parse().expect("a fixed, valid name");
+        let response = self
+            .pool
+            .lane
+            .issue(command(lease_order(request, models), tenant))
+            .await;
         let lease = match response {
             Ok(applied) => LeaseId::from_index(applied.index),
             Err(LaneError::Refused { refused }) => {
@@ -203,8 +207,8 @@ impl<'a> Tenant<'a> {
     }
 }
 
-/// Builds the lease command for a trace request.
-fn lease_command(request: &Request, models: &[Name]) -> Command {
+/// Builds the lease request for a trace request.
+pub(super) fn lease_order(request: &Request, models: &[Name]) -> LeaseOrder {
     let devices = u32::from(request.devices);
     let mut lease = LeaseOrder::new(
         devices,
@@ -219,7 +223,7 @@ fn lease_command(request: &Request, models: &[Name]) -> Command {
         let accepted = (0_u8..).zip(models).filter(|(number, _)| request.models.has(*number));
         lease.models = accepted.map(|(_, model)| model.clone()).collect();
     }
-    command(lease, "default".parse().expect("a fixed, valid name"))
+    lease
 }
 
 released_names!(replay::through_cluster);
