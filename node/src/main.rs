@@ -3,7 +3,7 @@
 use std::process::ExitCode;
 
 use holdfast_device::{cuda, nvml};
-use holdfast_job::{confine, mpi, shared_files};
+use holdfast_job::{confine, mpi, remote_process};
 use holdfast_node::{boot, cli};
 use holdfast_tools::trainer;
 
@@ -28,7 +28,7 @@ fn main() -> ExitCode {
         Some("supervise") => holdfast_executor::command::supervise_command(&arguments.collect::<Vec<_>>()),
         Some(holdfast_ssh::tool::COMMAND) => holdfast_ssh::tool::main(&arguments.collect::<Vec<_>>()),
         Some(confine::COMMAND) => confine::main(&arguments.collect::<Vec<_>>()),
-        Some(shared_files::COMMAND) => shared_files::main(&arguments.collect::<Vec<_>>()),
+        Some(remote_process::COMMAND) => remote_process::main(&arguments.collect::<Vec<_>>()),
         // The demo's workload.
         Some("trainer") => trainer::main(std::iter::once(first).chain(arguments)),
         Some(mpi::RANK_COMMAND) => mpi::rank_main(&arguments.collect::<Vec<_>>()),

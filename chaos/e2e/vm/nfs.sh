@@ -16,7 +16,7 @@ check_nfs() {
         devices: [range(2) | {name: tostring, containerEdits: {env: ["GPU=\(.)"]}}]}' >/srv/cdi/simulated.json
     printf '[workloads]\nsnapshot_interval_ms = 2000\ncdi_directories = ["/srv/cdi"]\n' >/etc/quotas.toml
     modprobe -a tun nfsd
-    printf '[nfsd]\ngrace-time=10\nlease-time=10\n' >/etc/nfs.conf
+    printf '[nfsd]\ngrace-time=10\nlease-time=10\n' >>/etc/nfs.conf
     systemctl restart nfs-server
     use_node /root /root/data
     start_daemon init with_scratch_limit

@@ -84,6 +84,8 @@ pub(crate) async fn preview_with_options(
     }
     let after = after.state();
     let lease = after.leases.get(&LeaseId::from_index(reading.state.applied.index + 1));
+    // They may include a home directory.
+    fields.mounts = lease.map_or(fields.mounts, |lease| after.lease_fields(lease.id()).mounts.clone());
     // Only a lease has a share of the guarantee.
     let explanation = match lease.filter(|lease| after.is_guaranteed(lease) || after.refuses_to_borrow(lease)) {
         Some(lease) if after.gate(lease).is_none() => explain::lease(after, lease),

@@ -69,7 +69,9 @@ pub(crate) async fn set(
     // A retry makes the same directory.
     (root.id, root.path, root.quota_command) = (request.random as u32, order.path, order.quota_command);
     let command = command(name.clone(), RootAction::Set(root.clone()));
-    if !state.shared_roots().contains_key(&name) {
+    let known = state.shared_roots().get(&name);
+    if known.is_none_or(|known| known.path != root.path) {
+        root.id = known.map_or(root.id, |known| known.id);
         dry_run(&api, &caller, &state, command.clone())?;
         api.jobs()?.clone().create_shared_root(root, order.local).await?;
     }

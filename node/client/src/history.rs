@@ -448,7 +448,9 @@ pub fn describe_exit(exit: &Exit) -> String {
         Exit::LaunchFailed(reason) => format!("could not be started: {reason}"),
         Exit::NotStarted => "never started".to_owned(),
         Exit::Stopped => "was stopped".to_owned(),
-        Exit::Vanished => "was interrupted by its node (a reboot, fencing or a lost supervisor)".to_owned(),
+        Exit::Vanished => {
+            "was interrupted by its node (a reboot, fencing, a lost supervisor or a lost mount)".to_owned()
+        }
     }
 }
 

@@ -147,10 +147,14 @@ impl JobContext {
             program: &self.program,
             data: &self.data,
             runs: &self.runs,
-            shared_roots: crate::mount_check::root_directories(self),
+            shared_roots: self.root_directories(),
             trial_root: LaunchConfig::trial_root_of(self.node),
             trial_timeout_ms: TRIAL_TIMEOUT_MS,
         }
+    }
+
+    pub(crate) fn root_directories(&self) -> Vec<String> {
+        Vec::from_iter((self.state)().shared_roots().values().map(|root| root.directory()))
     }
 
     pub(crate) fn volumes(&self) -> &Arc<Volumes> {

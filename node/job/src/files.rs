@@ -19,15 +19,14 @@ use holdfast_executor::supervisor::record::{self, CLAIM_FILE, WORK_DIR};
 use holdfast_executor::supervisor::setup::{Container, LAYER_DIR, ROOT_MOUNT, STAGE, Setup, UPPER_DIR, WORKSPACE_PATH};
 use holdfast_executor::supervisor::spec::Spec;
 use holdfast_proto::id::LeaseId;
+use holdfast_proto::volume::shared::SharedAccess;
 
 pub(crate) use self::run_file::{RunFile, VisitRun};
 use crate::cache_scope;
 use crate::context::{CACHES_DIR, JobContext, PUBLIC_DIR};
+use crate::mount_table::LINKS_MAX;
 use crate::oci;
 use crate::tree::{self, Dir, Entry, Visit, normal};
-
-/// Most symlinks in one path, as in Linux.
-pub(crate) const LINKS_MAX: usize = 40;
 
 /// The last run of a lease that was launched on this node.
 pub(crate) fn last_run(context: &JobContext, lease: LeaseId) -> io::Result<RunKey> {
@@ -59,6 +58,8 @@ struct View {
     inputs: Vec<PathBuf>,
     /// The mount point and the name of each shared volume. The daemon never touches those, since their server may hang.
     shared: Vec<(PathBuf, String)>,
+    /// The mount point of its owner's home directory.
+    home: Option<PathBuf>,
     /// The root of its image, until that is evicted.
     image: Option<Dir>,
     /// The directory that `/workspace` stands for, if the workload has no mount there.
@@ -184,7 +185,9 @@ fn view(context: &JobContext, run: RunKey, layers: Layers) -> io::Result<View> {
         .collect();
     let state = (context.state)();
     let shared = state.mounts_of(run.lease).iter().filter(|mount| mount.access.is_some());
+    let home = shared.clone().find(|mount| mount.access == Some(SharedAccess::Home));
     Ok(View {
+        home: home.map(|mount| mount.target.clone().into()),
         shared: Vec::from_iter(shared.map(|mount| (normal(mount.target.as_ref()), mount.name.to_string()))),
         party: context.party_of(run.lease),
         workspace_alias: workspace_alias(&directory, &cwd).filter(|_| setup.container.is_none()),
@@ -200,7 +203,10 @@ fn view(context: &JobContext, run: RunKey, layers: Layers) -> io::Result<View> {
 
 impl View {
     fn absolute(&self, path: &str) -> PathBuf {
-        let path = normal(&self.cwd.join(path.strip_prefix("~/").unwrap_or(path)));
+        let path = normal(&match path.strip_prefix("~/") {
+            Some(rest) => self.home.as_ref().unwrap_or(&self.cwd).join(rest),
+            None => self.cwd.join(path),
+        });
         // The run's own directories may be below the host's /workspace.
         let mut roots = self.roots.iter();
         let is_own = roots

@@ -17,7 +17,8 @@
 //!
 //! `volume_files` copies files to and from a volume's snapshots, and `mirror` keeps the current one in a bucket.
 //!
-//! `shared` volumes are on the operator's file systems, as host paths are. `mount_check` proves that those are mounted and respond.
+//! `shared` volumes are on the operator's file systems, as host paths are. `mount_check` proves that those are mounted and respond,
+//! and only the helper process of `remote` touches them.
 //!
 //! Whatever a tenant makes this crate do takes a thread of its share through `admission`.
 //!
@@ -62,6 +63,9 @@ mod prepare;
 mod probe;
 mod registry;
 mod registry_watch;
+mod remote;
+#[doc(hidden)]
+pub mod remote_process;
 mod scratch;
 mod secret;
 mod service;
@@ -85,8 +89,6 @@ pub use manifest::apply as apply_mirror_manifest;
 #[doc(hidden)]
 pub use secret::open_secret;
 pub use service::Jobs;
-#[doc(hidden)]
-pub use shared::helper as shared_files;
 
 /// Every critical section here leaves its data consistent, so a poisoned lock is still usable.
 fn lock<T>(mutex: &std::sync::Mutex<T>) -> std::sync::MutexGuard<'_, T> {

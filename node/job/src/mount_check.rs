@@ -5,37 +5,26 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Weak;
 use std::time::Duration;
 
-use holdfast_base::env::Clock;
 use holdfast_executor::assignment::RunKey;
 use holdfast_executor::enter;
 use holdfast_executor::supervisor::record;
 use holdfast_executor::supervisor::setup::{Identity, Pinned, SETUP_FILE, STAGE, Setup};
 use holdfast_proto::host::{HostReport, NOT_MOUNTED};
-use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
 use crate::context::{JobContext, printable};
-use crate::mount_table::{Mount, MountTable, is_local, unescape};
-use crate::shared::STAGED_PREFIX;
-use crate::shared::helper::{self, Failure, Found, Operation, Target};
+use crate::mount_table::{MountTable, is_local, unescape};
+use crate::remote::{self, Failure, Found, Operation, Place, STAGED_PREFIX, Target};
 
 const CHECK_EVERY_MS: u64 = 2_000;
 /// How soon a new root is noticed.
 const TICK: Duration = Duration::from_millis(200);
 /// Beside the runs: the mount on which each path was last found. It outlives a reboot that fails to mount one.
 const MOUNTS_FILE: &str = "mounts.json";
-
-/// A path without symlinks, and its mount.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Place {
-    pub(crate) path: PathBuf,
-    pub(crate) point: PathBuf,
-    pub(crate) kind: String,
-}
 
 impl Place {
     /// Whether this is what an unmount of `earlier` has uncovered, or another kind of file system in its place.
@@ -83,9 +72,9 @@ fn inspect(context: &JobContext, targets: Vec<Target>) -> BTreeMap<String, Resul
     }
     let inspected = groups.into_iter().flat_map(|(mount, targets)| {
         let results = match mount {
-            Some(mount) => helper::call(&*context.clock, mount, &Operation::Inspect(targets.clone()))
+            Some(mount) => remote::call(&*context.clock, mount, &Operation::Inspect(targets.clone()))
                 .unwrap_or_else(|failure| vec![Err(failure); targets.len()]),
-            None => helper::inspect(&targets),
+            None => remote::inspect(&targets),
         };
         targets.into_iter().map(|target| target.path().to_owned()).zip(results)
     });
@@ -127,7 +116,7 @@ pub(crate) fn update(context: &JobContext, host: &watch::Sender<HostReport>) -> 
         .iter()
         .map(|shared| Target::HostPath(shared.path.clone()));
     let mut targets = Vec::from_iter(host_paths);
-    targets.extend(root_directories(context).into_iter().map(Target::Root));
+    targets.extend(context.root_directories().into_iter().map(Target::Root));
     if targets.is_empty() && host.borrow().mounts.is_empty() {
         return Vec::new();
     }
@@ -171,7 +160,7 @@ fn restart_stranded(context: &JobContext) {
         let directory = context.directory(run);
         let is_dead = |pinned: &Pinned| {
             let staged = enter::host_path(&directory, &Path::new(STAGE).join(&pinned.name));
-            let call = |path| helper::call(&*context.clock, pinned.identity.mount, &Operation::IsDead(path));
+            let call = |path| remote::call(&*context.clock, pinned.identity.mount, &Operation::IsDead(path));
             pinned.name.starts_with(STAGED_PREFIX) && staged.is_ok_and(|path| call(path) == Ok(true))
         };
         if enter::is_running(&directory) && pinned_by(context, run).iter().any(is_dead) {
@@ -181,15 +170,11 @@ fn restart_stranded(context: &JobContext) {
     }
 }
 
-pub(crate) fn root_directories(context: &JobContext) -> Vec<String> {
-    Vec::from_iter((context.state)().shared_roots().values().map(|root| root.directory()))
-}
-
 /// Keeps the host report current until the node stops.
 pub(crate) fn watch(context: &Weak<JobContext>, host: &watch::Sender<HostReport>) {
     let (mut due_ms, mut roots, mut working) = (0, Vec::new(), None);
     while let Some(context) = context.upgrade() {
-        let current = root_directories(&context);
+        let current = context.root_directories();
         if current != roots || context.clock.boot_ms() >= due_ms {
             let now = Some(update(&context, host));
             if !current.is_empty() && now != working {
@@ -223,13 +208,6 @@ pub(crate) fn is_to_blame(context: &JobContext, run: RunKey) -> bool {
         );
     }
     is_to_blame
-}
-
-/// Whether a remote file system responds in time. Blocks.
-pub(crate) fn responds(clock: &dyn Clock, mount: &Mount) -> bool {
-    let operation = Operation::Inspect(vec![Target::HostPath(mount.point.display().to_string())]);
-    let results: Result<Vec<Result<Found, Failure>>, _> = helper::call(clock, mount.id, &operation);
-    matches!(results.as_deref(), Ok([Ok(_)]))
 }
 
 #[cfg(test)]

@@ -5,9 +5,10 @@ use std::io;
 use std::os::unix::ffi::OsStringExt;
 use std::path::{Path, PathBuf};
 
-use crate::files::LINKS_MAX;
 use crate::tree::normal;
 
+/// Most symlinks in one path, as in Linux.
+pub(crate) const LINKS_MAX: usize = 40;
 /// File systems that have neither a block device nor a server.
 const SELF_CONTAINED: [&str; 4] = ["tmpfs", "ramfs", "overlay", "zfs"];
 

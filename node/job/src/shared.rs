@@ -1,7 +1,5 @@
 //! Shared volumes: mounts them, copies files to and from them, and creates their roots.
 
-#[doc(hidden)]
-pub mod helper;
 pub(crate) mod keeper;
 
 use std::io::{self, Write};
@@ -20,15 +18,12 @@ use holdfast_proto::volume::{VolumeAction, VolumeName};
 use serde::de::DeserializeOwned;
 use tokio::sync::mpsc::Receiver;
 
-use self::helper::{Failure, Location, Operation};
 use crate::admission::Input;
 use crate::context::JobContext;
-use crate::mount_table::MountTable;
+use crate::remote::{self, Location, Operation, call_at, create_root_here};
 use crate::voter::{self, Request};
 use crate::{tool, volume_files};
 
-/// The name of a shared volume's mount point in a container's bundle begins with this.
-pub(crate) const STAGED_PREFIX: &str = "volume-";
 /// Ample for a request to a file system's quota server.
 const QUOTA_TIMEOUT_MS: u64 = 60_000;
 
@@ -43,13 +38,6 @@ pub(crate) struct SharedVolume {
     limit: Option<u64>,
 }
 
-/// Runs a short operation on the file system of a path. Blocks until the deadline at most.
-fn call<T: DeserializeOwned>(context: &JobContext, path: &str, operation: &Operation) -> Result<T, Failure> {
-    let table = MountTable::read()?;
-    let mount = table.remote_of(path.as_ref()).or_else(|| table.holder(path.as_ref()));
-    helper::call(&*context.clock, mount.map_or(0, |mount| mount.id), operation)
-}
-
 /// Runs an operation that takes as long as it has files. `pipe` gets its standard streams. Blocks.
 fn run<T: DeserializeOwned>(
     context: &JobContext,
@@ -57,12 +45,12 @@ fn run<T: DeserializeOwned>(
     operation: &Operation,
     pipe: impl FnOnce(std::process::ChildStdin, std::process::ChildStdout) -> io::Result<()>,
 ) -> io::Result<T> {
-    let mut command = tool::command(helper::program(), "/".as_ref());
+    let mut command = tool::command(tool::OWN_PROGRAM.as_ref(), "/".as_ref());
     command.stdin(Stdio::piped()).stdout(Stdio::piped());
     let (mut child, result) = operation.spawn(command)?;
     let piped = (child.stdin.take().zip(child.stdout.take())).map_or(Ok(()), |(input, output)| pipe(input, output));
     child.wait()?;
-    let result = helper::result_of(result).map_err(|failure| failure.of(context, root));
+    let result = remote::result_of(result).map_err(|failure| failure.of(context, root));
     // A helper that fails closes its input, and its own error says why.
     match piped {
         Err(error) if error.kind() != io::ErrorKind::BrokenPipe || result.is_ok() => Err(error),
@@ -100,7 +88,7 @@ impl SharedVolume {
     /// Creates its directory if needed, and returns its identity, and whether it is empty. Blocks.
     fn open(&self, context: &JobContext) -> io::Result<(Identity, bool)> {
         let (root, operation) = (&self.location.root, Operation::Open(self.location.clone()));
-        call(context, root, &operation).map_err(|failure| failure.of(context, root))
+        call_at(context, root, &operation).map_err(|failure| failure.of(context, root))
     }
 
     /// Makes it ready for a writer, and returns it for a container's mount `name`. Blocks.
@@ -175,20 +163,6 @@ impl SharedVolume {
         }
         Ok(())
     }
-}
-
-/// Creates a root's directory on this node. Blocks.
-pub(crate) fn create_root_here(context: &JobContext, root: &SharedRoot, may_be_local: bool) -> Result<(), JobError> {
-    let created = call(
-        context,
-        &root.path,
-        &Operation::CreateRoot(root.directory(), may_be_local),
-    );
-    created.map_err(|failure| {
-        let state = (context.state)();
-        let node = state.nodes.get(&context.node).map(|node| node.spec.label.to_string());
-        JobError::Invalid(format!("on node {}, {} {failure}", node.unwrap_or_default(), root.path))
-    })
 }
 
 /// Creates a root's directory on the first node that has its file system. Returns this node's error if none has.

@@ -50,6 +50,14 @@ pub(crate) fn timeout(clock: &dyn Clock, timeout_ms: u64) -> impl Fn() -> io::Re
     }
 }
 
+/// The running binary, which a rollback may have replaced on disk.
+pub(crate) const OWN_PROGRAM: &str = "/proc/self/exe";
+
+/// A command of this binary that has the daemon's priority, because it must meet a deadline on a busy node.
+pub(crate) fn itself() -> Command {
+    Command::new(OWN_PROGRAM)
+}
+
 /// A command that works in `directory`, which is also its home.
 pub(crate) fn command(program: &Path, directory: &Path) -> Command {
     let mut command = Command::new(program);

@@ -194,7 +194,7 @@ fn handle(context: &JobContext, from: NodeId, index: u64, request: Request) -> R
             Ok(json!(storage::delete(context, &tenant, files, lease)))
         }
         Request::CreateRoot(root, may_be_local) if state.may_vote(from) => {
-            crate::shared::create_root_here(context, &root, may_be_local).map(|()| Value::Null)
+            crate::remote::create_root_here(context, &root, may_be_local).map(|()| Value::Null)
         }
         Request::Delete(..) | Request::CreateRoot(..) => Err(JobError::Invalid(
             "a worker may not change another node's files".to_owned(),

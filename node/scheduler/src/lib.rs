@@ -341,7 +341,7 @@ impl Scheduler {
         } else {
             self.backlog = Backlog::default();
         }
-        commands.extend(self.reclaim_round.choose(pass.reclaim_stops));
+        commands.extend(self.reclaim_round.choose(now_ms, pass.reclaim_stops));
         self.cache = Some(pass.cache);
         commands
     }

@@ -47,7 +47,8 @@ impl Limits {
             narrow(state, tenant, &left, terms(), demand).map_err(|_| Reason::Billing(cause))?;
         }
         if let Some(left) = self.guaranteed_only(state, lease) {
-            let reason = || Reason::everywhere("it does not borrow, and its tenant's guarantee is in use".to_owned());
+            let reason =
+                || Reason::everywhere("it does not borrow, and its tenant's guarantee has no room for it".to_owned());
             narrow(state, tenant, &left, terms(), demand).map_err(|_| reason())?;
         }
         if state.limits_of(tenant).is_empty() {

@@ -50,7 +50,7 @@ pub(crate) struct Pass {
     /// The victims of the guaranteed leases so far, and how many of those leases were planned afresh.
     pub(crate) reclaimed: BTreeSet<LeaseId>,
     pub(crate) reclaim_plans: usize,
-    /// The commands that stop each plan's borrowers now, with the GPUs that they free.
+    /// The commands of each plan that stops borrowers now, with the GPUs that they free.
     pub(crate) reclaim_stops: Vec<(u32, Vec<Command>)>,
     /// The GPUs that are held for them.
     pub(crate) reclaim_holds: Vec<(LeaseId, Vec<Allocation>)>,

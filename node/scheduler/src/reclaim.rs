@@ -42,8 +42,8 @@ pub(crate) struct Reclaim {
 pub(crate) struct Round {
     number: u64,
     ends_ms: u64,
-    /// The last round that has put off some of its stops.
-    put_off: Option<u64>,
+    /// Since when each round has put off some of its stops.
+    put_off_ms: Option<u64>,
 }
 
 impl Round {
@@ -54,13 +54,15 @@ impl Round {
         }
     }
 
-    /// Returns the stops to propose, given those of each plan with the GPUs that they free. The largest go one round
-    /// ahead, since they may leave enough for the other plans.
-    pub(crate) fn choose(&mut self, mut stops: Vec<(u32, Vec<Command>)>) -> Vec<Command> {
-        if stops.len() > 1 && self.put_off.is_none_or(|number| number + 1 < self.number) {
-            stops.sort_by_key(|(gpus, _)| Reverse(*gpus));
-            stops.truncate(1);
-            (self.put_off, self.ends_ms) = (Some(self.number), 0);
+    /// Returns the stops to propose, given those of each plan with the GPUs that they free. The largest go first, since
+    /// they may leave enough for the other plans. Those wait for [`RECHECK_MS`] at most.
+    pub(crate) fn choose(&mut self, now_ms: u64, mut stops: Vec<(u32, Vec<Command>)>) -> Vec<Command> {
+        let most = stops.iter().map(|(gpus, _)| *gpus).max().unwrap_or(0);
+        if stops.iter().any(|(gpus, _)| *gpus < most) && now_ms < *self.put_off_ms.get_or_insert(now_ms) + RECHECK_MS {
+            stops.retain(|(gpus, _)| *gpus == most);
+            self.ends_ms = 0;
+        } else {
+            self.put_off_ms = None;
         }
         stops.into_iter().flat_map(|(_, commands)| commands).collect()
     }
@@ -258,10 +260,8 @@ impl Scheduler {
                     .map(|victim| victim.devices),
                 _ => None,
             };
-            let stops = Vec::from_iter(commands.extract_if(.., |command| gpus_freed(command).is_some()));
-            if !stops.is_empty() {
-                pass.reclaim_stops
-                    .push((stops.iter().filter_map(gpus_freed).sum(), stops));
+            if let Some(gpus) = commands.iter().filter_map(gpus_freed).reduce(u32::saturating_add) {
+                pass.reclaim_stops.push((gpus, std::mem::take(&mut commands)));
             }
             self.reclaims.insert(lease.id(), (number, planned));
         }

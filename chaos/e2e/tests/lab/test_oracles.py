@@ -49,7 +49,7 @@ def extremes(rng):
     """Valid commands in a volume, each of which is hard to measure, copy or delete."""
     depth, count = rng.randrange(300, 900), rng.randrange(1000, 4000)
     return [
-        f"python3 -c 'import os\nfor _ in range({depth}): os.mkdir(\"d\"); os.chdir(\"d\")'",
+        f'python3 -c \'import os\nfor _ in range({depth}): os.mkdir("d"); os.chdir("d")\'',
         f"mkdir wide && cd wide && seq {count} | xargs touch",
         "ln -s loop loop && ln -s .. up && ln -s / top && ln -s /dev/zero zero && ln -s ../../marker marker",
         "mkfifo pipe && mkdir closed && chmod 0 closed",

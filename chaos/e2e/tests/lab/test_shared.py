@@ -106,7 +106,7 @@ def test_a_gang_an_array_and_a_workspace_write_one_directory_through_every_fault
     tenant.ok("cp", "data:", "copy")
     copy = tenant.project / "copy"
     assert all((copy / mark).exists() for mark in marks)
-    assert {name.split("-")[0] + name.split("-")[1] for name in printed} == {"rank0", "rank1", "task0", "task1", "task2"}
+    assert {name[:6].replace("-", "") for name in printed} == {"rank0", "rank1", "task0", "task1", "task2"}
     for name, last in printed.items():
         assert (copy / name).read_text().split()[:last] == [str(number + 1) for number in range(last)], name
 
@@ -130,6 +130,7 @@ def test_nothing_is_written_beneath_an_empty_mount_point_even_after_a_restart(cl
     leases += [tenant.start("touch /data/late", "--volume", f"{source}:/data") for source in ("data", HOST_PATH)]
     (tenant.project / "file").write_text("text")
     assert "is not mounted" in tenant.fails("cp", "file", "data:")[1]
+    assert f"lacks {HOST_PATH}/holdfast-" in cluster.cli("shared-root", "create", "lab", HOST_PATH).stderr
     assert "is on a local disk" in cluster.cli("shared-root", "create", "second", MOUNT).stderr
     assert tenant.run("echo unaffected") == "unaffected\n"
 
@@ -193,13 +194,18 @@ def test_a_member_has_one_home_in_jobs_and_workspaces_and_colleagues_do_not(clus
     ann.ok("workspace", "create", "dev", "1xh100", "--yes")
     assert ann.ok("exec", "dev", "sh", "-c", "cat ~/note") == "hello\n"
     (ann.project / "sent").write_text("sent")
-    assert "give `holdfast cp` the path @ann:new" in ann.fails("cp", "sent", "dev:/home/ann/new")[1]
+    assert "give `holdfast cp` the path @ann:new" in ann.fails("cp", "sent", "dev:~/new")[1]
     ann.ok("cp", "sent", "@ann:new")
     assert ann.ok("exec", "dev", "cat", "/home/ann/new") == "sent"
+
+    ann.ok("volume", "create", "plain")
+    assert ann.run("touch ~/inner/file; cat ~/note", "--volume", "plain:/home/ann/inner") == "hello\n"
+    ann.ok("cp", "plain:file", ".")
 
     assert bob.run("ls /home/ann; echo $HOME") == "/workspace\n"
     assert "ann" in bob.fails(*run_args("true", "--volume", "ann:/data"))[1]
     assert bob.fails("cp", "ann:note", ".")[0]
+    assert "must be stopped first" in ann.fails("share", "workspace", "dev")[1]
     ann.ok("workspace", "stop", "dev")
     ann.ok("share", "workspace", "dev")
     bob.ok("workspace", "start", "dev", "--yes")
@@ -227,7 +233,7 @@ def test_a_copy_from_a_lease_says_that_it_lacks_a_shared_volume(cluster, tenant)
 
 def test_usage_is_measured_limited_and_freed(cluster, files):
     tenant = new_tenant(cluster, "--storage", "32MiB")
-    tenant.run("head -c 8M /dev/urandom >/data/one; ln /data/one /data/two; mkdir -p /data/a/b; mv /data/two /data/a/b", *DATA)
+    tenant.run("head -c 8M /dev/urandom >/data/one; mkdir -p /data/a/b; ln /data/one /data/a/b", *DATA)
     wait(lambda: 8 << 20 <= shown(tenant)["billed_bytes"] < 9 << 20, "the size")
     assert json.loads(tenant.ok("--json", "storage", "show"))["volume_bytes"] == shown(tenant)["bytes"]
     (tenant.project / "large").write_bytes(b"x" * (30 << 20))

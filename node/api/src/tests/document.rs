@@ -153,7 +153,7 @@ fn sample_request(method: &str, path: &str, lease: LeaseId, lease_to_delete: Lea
             "address": { "host": "10.0.0.2", "main_port": 1, "lease_port": 2, "bulk_port": 3 } }),
         ),
         ("put", "/v1/topology") => Some(json!({ "levels": ["leaf"], "nodes": { "n1": { "leaf": "s1" } } })),
-        ("put", "/v1/shared-roots/{name}") => Some(json!({ "path": "/mnt/lab" })),
+        ("put", "/v1/shared-roots/{name}") => Some(json!({ "path": "/lab", "quota_command": "/bin/quota" })),
         ("put", "/v1/templates/{name}") => Some(json!({ "port": 80, "command": "serve" })),
         ("post", "/v1/ssh-keys") => {
             Some(json!({ "public_key": KeyPair::from_seed(&[1; 32]).public(), "name": "gone" }))
@@ -285,7 +285,7 @@ pub(super) async fn populated_world() -> (Arc<World>, LeaseId, LeaseId) {
     for name in ["kept", "gone"] {
         world.operate(template(name));
         world.operate(member(name));
-        let setting = serde_json::from_value(json!({ "shared-root": [name, { "set": { "path": "/mnt", "id": 1 } }] }));
+        let setting = serde_json::from_value(json!({ "shared-root": [name, { "set": { "path": "/lab", "id": 1 } }] }));
         world.operate(Command::Set {
             setting: setting.unwrap(),
         });

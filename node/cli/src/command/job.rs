@@ -70,7 +70,7 @@ pub struct JobArgs {
     #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
     sync_interval: Option<Span>,
     /// Mount a volume (NAME:/data) or a host directory that the operator shares (/mnt/sets); repeatable. A volume is writable,
-    /// which keeps the lease on one node, except with :ro, --nodes, --spread or in a service.
+    /// which keeps the lease on one node, except with :ro, --nodes, --spread or in a service. Only :ro limits a shared volume.
     #[arg(long, short, value_name = "SOURCE[:PATH][:ro|rw]", value_parser = volume)]
     pub(super) volume: Vec<Volume>,
     /// Run the command on rank 0 only, where `mpirun` reaches all nodes; `run` implies it if the command is mpirun.

@@ -36,7 +36,7 @@ pub enum SharedRootCommand {
         /// An existing directory, at the same path on every node.
         path: String,
         /// A program on the nodes that limits a volume and prints its size; it gets the directory and the limit in bytes
-        /// [default: measure with du].
+        /// [default: a node measures the files].
         #[arg(long, value_name = "PATH")]
         quota_command: Option<String>,
         /// Accept a directory on a local disk, which only one node then offers.

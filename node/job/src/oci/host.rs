@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 
 use super::Bind;
 use crate::context::Host;
-use crate::mount_check;
 use crate::mount_table::MountTable;
+use crate::remote;
 
 /// Top-level directories that are private to the sandbox, or absent from it.
 const EXCLUDED: [&str; 11] = [
@@ -68,7 +68,7 @@ pub(crate) fn view(host: &Host<'_>) -> io::Result<View> {
     let mut resolve = |path: &Path| {
         let remote = table.remote_of(path).filter(|mount| !essential.contains(&Some(mount)));
         let is_reached = remote.is_none_or(|mount| {
-            *(reached.entry(mount.point.clone())).or_insert_with(|| mount_check::responds(host.clock, mount))
+            *(reached.entry(mount.point.clone())).or_insert_with(|| remote::responds(host.clock, mount))
         });
         is_reached.then(|| path.canonicalize().ok())?
     };

@@ -151,6 +151,8 @@ impl RunRequirements {
             checkpoints,
         ]
         .concat();
+        // Other volumes may be mounted inside it.
+        (plan.binds).sort_by_key(|bind| self.shared_home().is_none_or(|home| bind.target != Path::new(home)));
         let environment = image.map(|image| image.config.environment());
         let docker = self.as_docker(image);
         if let Some(image) = docker {

@@ -22,7 +22,8 @@ use super::RunRequirements;
 use crate::context::{JobContext, MOUNTS_DIR, TMP_DIR};
 use crate::oci::Bind;
 use crate::preparation::Preparation;
-use crate::shared::{STAGED_PREFIX, SharedVolume};
+use crate::remote::STAGED_PREFIX;
+use crate::shared::SharedVolume;
 use crate::tool::NODE_FAULT;
 use crate::{failed, mount_check, scratch, volume};
 

@@ -14,9 +14,9 @@ use holdfast_storage::machine::State;
 use tokio::task::JoinHandle;
 
 use super::SharedVolume;
-use super::helper::{Location, Operation};
 use crate::admission::Work;
 use crate::context::{JobContext, printable};
+use crate::remote::{Location, Operation};
 
 const TICK: Duration = Duration::from_secs(1);
 /// A volume that no lease writes is measured this much less often. Programs outside the cluster may still change it.

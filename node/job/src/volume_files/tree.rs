@@ -11,8 +11,8 @@ use holdfast_checkpoint::snapshot::{self, Content, DEPTH_MAX, Row};
 use holdfast_proto::volume::VolumeKind;
 use holdfast_storage::machine::volume::VolumeRef;
 
-use crate::files::LINKS_MAX;
 use crate::files::download::names_target;
+use crate::mount_table::LINKS_MAX;
 use crate::oci::WORKSPACE;
 use crate::tree::normal;
 

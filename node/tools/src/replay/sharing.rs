@@ -264,7 +264,7 @@ mod tests {
             lasts_s: vec![900, 2_000, 3_600],
         };
         let [quotas, borrowing, pool] = [Sharing::FixedQuotas, Sharing::Borrowing, Sharing::CommonPool]
-            .map(|sharing| run((&inventory, &trace), sharing, (4, 130, 1)).unwrap());
+            .map(|sharing| run((&inventory, &trace), sharing, (4, 110, 1)).unwrap());
         assert!(
             borrowing.utilization > quotas.utilization + 2.0,
             "{borrowing:?} {quotas:?}"

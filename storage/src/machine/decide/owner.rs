@@ -358,6 +358,7 @@ pub(super) fn share(
 ) -> Result<(), Rejection> {
     let entity = owned(draft.state(), tenant, resource, "shared")?;
     if draft.state().ownership(&entity).is_shared != is_shared {
+        super::volume::shared::check_share(draft.state(), &entity)?;
         let mut fields = Fields::default();
         fields.shared = Some(is_shared);
         draft.emit(Event::FieldsSet(Box::new(FieldsSet { entity, fields })));

@@ -70,9 +70,13 @@ pub(super) fn parse(text: &str) -> Result<Topology, String> {
         }
         topology.levels.push(level);
     }
+    let is_undefined =
+        |child: &&String| !below.contains_key(*child) && pending.iter().all(|other| other.name != **child);
+    let mut children = pending.iter().flat_map(|switch| &switch.children);
     match pending.first() {
+        Some(_) if let Some(child) = children.find(is_undefined) => Err(format!("switch {child} is not defined")),
         Some(Switch { name, .. }) => Err(format!(
-            "the switches below {name} are undefined, form a loop, or have more than {} levels",
+            "the switches below {name} form a loop or have more than {} levels",
             levels.len()
         )),
         None => Ok(topology),
@@ -180,7 +184,7 @@ mod tests {
     fn an_error_names_the_line_or_the_switch() {
         for (text, problem) in [
             ("# nothing", "expected lines"),
-            ("SwitchName=a Switches=b", "below a"),
+            ("SwitchName=a Switches=b", "switch b is not defined"),
             ("SwitchName=a Switches=a", "below a"),
             (
                 "SwitchName=a Nodes=x\nSwitchName=a Nodes=y",

@@ -132,7 +132,12 @@ class Volumes(_Directories[Volume]):
         does so too, and mounts it in all your workloads.
         """
         root = shared if isinstance(shared, str) else None
-        params = {"tenant": tenant, "root": root, "shared": "true" if shared else None, "home": "true" if home else None}
+        params = {
+            "tenant": tenant,
+            "root": root,
+            "shared": "true" if shared else None,
+            "home": "true" if home else None,
+        }
         self._transport.call("POST", "/v1/volumes", params, {"name": name}, checked_request_id(request_id))
         return self.get(name, tenant=tenant)
 

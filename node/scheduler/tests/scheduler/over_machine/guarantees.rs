@@ -388,7 +388,7 @@ fn a_lease_that_refuses_to_borrow_waits_beside_idle_gpus() {
     let borrower = lab.run("blue", 2, plain);
     assert_eq!(
         lab.cluster.reason(refusing).unwrap(),
-        "it does not borrow, and its tenant's guarantee is in use"
+        "it does not borrow, and its tenant's guarantee has no room for it"
     );
     lab.release(first);
     lab.pass(2);

@@ -81,18 +81,16 @@ fn check_target<'a>(
         "at an absolute path outside /proc, /sys, /dev and /holdfast",
     )?;
     // Whatever is written to a hidden mount would end up elsewhere.
+    let overlaps = |other: &String| {
+        let [own, other] = [target, other].map(|path| relative_parts(path.trim_start_matches('/')).unwrap_or_default());
+        own.starts_with(&other) || other.starts_with(&own)
+    };
     require(
-        !others.any(|other| overlaps(target, other)),
+        !others.any(overlaps),
         volume,
         &given,
         "at a path that overlaps no other volume's",
     )
-}
-
-/// Whether one of two mount points is at or below the other.
-pub(super) fn overlaps(one: &str, other: &str) -> bool {
-    let [one, other] = [one, other].map(|path| relative_parts(path.trim_start_matches('/')).unwrap_or_default());
-    one.starts_with(&other) || other.starts_with(&one)
 }
 
 fn check_root(volume: VolumeRef<'_>, mount: &Mount, create: &CreateLease, job: &Job) -> Result<(), Rejection> {

@@ -1,10 +1,12 @@
 //! Decides shared roots and their volumes: creation, home directories, sizes and deletion.
 
+use std::path::Path;
+
 use holdfast_proto::billing::account::Cause;
 use holdfast_proto::checkpoint::CheckpointSet;
 use holdfast_proto::command::{Command, CreateLease};
 use holdfast_proto::fields::{Entity, Fields};
-use holdfast_proto::id::{Name, NodeId, ProjectId};
+use holdfast_proto::id::{LeaseId, Name, NodeId, ProjectId};
 use holdfast_proto::job::relative_parts;
 use holdfast_proto::lease::LeaseKind;
 use holdfast_proto::rejection::Rejection;
@@ -15,7 +17,7 @@ use holdfast_proto::volume::shared::{
 use holdfast_proto::volume::{Mount, Volume, VolumeName, VolumeProblem, VolumeStatus};
 
 use super::snapshot::OVER_QUOTA_BYTES;
-use super::{Change, check_growth, check_new, check_quota, mount};
+use super::{Change, check_growth, check_new, check_quota};
 use crate::machine::State;
 use crate::machine::decide::{fields, owner, settle, validate};
 use crate::machine::draft::Draft;
@@ -45,7 +47,7 @@ fn find_root<'a>(state: &'a State, name: Option<&Name>) -> Result<(&'a Name, &'a
             none if none.is_empty() => "one that an operator has named with `holdfast shared-root create`".to_owned(),
             names => format!("one of {names}"),
         };
-        validate::out_of_range("shared root", name.map_or("not named", Name::as_str), &allowed)
+        validate::out_of_range("shared root", name.map_or("missing", Name::as_str), &allowed)
     })
 }
 
@@ -86,11 +88,11 @@ pub(in crate::machine::decide) fn decide_root(
         _ => {
             let (_, root) = find_root(state, Some(name))?;
             if let Some(VolumeRef { name: volume, .. }) = state.volumes_on(name).next() {
-                let allowed = format!("without volumes, but it has {} of {}", volume.name, volume.tenant);
+                let allowed = format!("empty, but it has volume {} of tenant {}", volume.name, volume.tenant);
                 return Err(validate::out_of_range("shared root", name, &allowed));
             }
             if let Some(directory) = root.deleted.first().filter(|_| state.nodes_offering(root).count() > 0) {
-                let allowed = format!("without files, but a node is still removing {directory}");
+                let allowed = format!("empty, but a node is still removing {directory}");
                 return Err(validate::out_of_range("shared root", name, &allowed));
             }
             None
@@ -154,6 +156,22 @@ pub(super) fn create(
     }
     .emit(draft);
     Ok(())
+}
+
+/// Rejects sharing a resource while one of its leases has a home directory, which its owner never chose to mount.
+pub(in crate::machine::decide) fn check_share(state: &State, entity: &Entity) -> Result<(), Rejection> {
+    let has_home = |id: &LeaseId| {
+        let mut mounts = state.mounts_of(*id).iter();
+        mounts.any(|mount| mount.access == Some(SharedAccess::Home))
+            && state.parent_resource(*id).unwrap_or(Entity::Lease(*id)) == *entity
+    };
+    match state.live_leases().map(|lease| lease.id()).find(has_home) {
+        Some(id) => {
+            let allowed = "stopped first, or every member could open its owner's home directory";
+            Err(validate::out_of_range(&id.to_string(), "still active", allowed))
+        }
+        None => Ok(()),
+    }
 }
 
 /// Makes a home directory that changes hands an ordinary shared volume, so that it does not become its new owner's home.
@@ -253,7 +271,8 @@ pub(in crate::machine::decide) fn add_home(draft: &Draft, command: &Command, fie
         .iter()
         .flat_map(|job| &job.volumes)
         .map(|other| &other.target);
-    let is_taken = (named.map(|other| &other.target).chain(host_paths)).any(|other| mount::overlaps(&target, other));
+    let is_taken =
+        (named.map(|other| &other.target).chain(host_paths)).any(|other| Path::new(&target).starts_with(other));
     if !is_taken && parent.is_none_or(|parent| !state.ownership(&parent).is_shared) {
         let mount = Mount::shared(home.name.name.clone(), target, SharedAccess::Home);
         fields.mounts.get_or_insert_default().push(mount);
