@@ -346,25 +346,25 @@ pub(crate) fn take_mounts(
                 mount.name
             )));
         }
-        let is_on_it = |output: &&Output| Path::new("/workspace").join(&output.path).starts_with(&mount.target);
-        if let Some(output) = order
-            .job
-            .outputs
-            .iter()
-            .filter(|_| mount.access.is_some())
-            .find(is_on_it)
-        {
-            return Err(Failure::bad_request(format!(
-                "invalid field `job.outputs`: {} is on shared volume {}, which keeps it; leave that output out",
-                output.path, mount.name
-            )));
-        }
+        check_outputs(&order.job.outputs, &mount)?;
         order.single_node |= mount.writable && !spans_nodes;
         mounts.push(mount);
     }
     let mut fields = Fields::default();
     fields.mounts = (!mounts.is_empty()).then_some(mounts);
     Ok(fields)
+}
+
+/// Rejects an output on a shared volume, which no node would save.
+fn check_outputs(outputs: &[Output], mount: &Mount) -> Result<(), Failure> {
+    let is_on_it = |output: &&Output| Path::new("/workspace").join(&output.path).starts_with(&mount.target);
+    match outputs.iter().find(is_on_it).filter(|_| mount.access.is_some()) {
+        Some(output) => Err(Failure::bad_request(format!(
+            "invalid field `job.outputs`: {} is on shared volume {}, which keeps it; leave that output out",
+            output.path, mount.name
+        ))),
+        None => Ok(()),
+    }
 }
 
 /// The inverse of [`take_mounts`], for a lease that has no workspace.

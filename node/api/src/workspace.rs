@@ -129,7 +129,7 @@ pub(crate) async fn create_volume(
         true => VolumeAction::CreateShared {
             root,
             home,
-            key: request.random as u64,
+            key: request.random,
         },
         false => VolumeAction::Create {
             image: None,

@@ -19,6 +19,7 @@ use holdfast_executor::supervisor::record::{self, CLAIM_FILE, WORK_DIR};
 use holdfast_executor::supervisor::setup::{Container, LAYER_DIR, ROOT_MOUNT, STAGE, Setup, UPPER_DIR, WORKSPACE_PATH};
 use holdfast_executor::supervisor::spec::Spec;
 use holdfast_proto::id::LeaseId;
+use holdfast_proto::volume::Mount;
 use holdfast_proto::volume::shared::SharedAccess;
 
 pub(crate) use self::run_file::{RunFile, VisitRun};
@@ -56,10 +57,8 @@ struct View {
     roots: Vec<(PathBuf, Option<HostLocation>)>,
     /// The mount points of inputs outside `/workspace`.
     inputs: Vec<PathBuf>,
-    /// The mount point and the name of each shared volume. The daemon never touches those, since their server may hang.
-    shared: Vec<(PathBuf, String)>,
-    /// The mount point of its owner's home directory.
-    home: Option<PathBuf>,
+    /// Its shared volumes. The daemon never touches those, since their server may hang.
+    shared: Vec<Mount>,
     /// The root of its image, until that is evicted.
     image: Option<Dir>,
     /// The directory that `/workspace` stands for, if the workload has no mount there.
@@ -183,12 +182,10 @@ fn view(context: &JobContext, run: RunKey, layers: Layers) -> io::Result<View> {
         .filter(is_input)
         .map(|(mount_point, _)| normal(mount_point))
         .collect();
-    let state = (context.state)();
-    let shared = state.mounts_of(run.lease).iter().filter(|mount| mount.access.is_some());
-    let home = shared.clone().find(|mount| mount.access == Some(SharedAccess::Home));
+    let mut shared = (context.state)().mounts_of(run.lease).to_vec();
+    shared.retain(|mount| mount.access.is_some());
     Ok(View {
-        home: home.map(|mount| mount.target.clone().into()),
-        shared: Vec::from_iter(shared.map(|mount| (normal(mount.target.as_ref()), mount.name.to_string()))),
+        shared,
         party: context.party_of(run.lease),
         workspace_alias: workspace_alias(&directory, &cwd).filter(|_| setup.container.is_none()),
         cwd,
@@ -203,8 +200,12 @@ fn view(context: &JobContext, run: RunKey, layers: Layers) -> io::Result<View> {
 
 impl View {
     fn absolute(&self, path: &str) -> PathBuf {
+        let home = self
+            .shared
+            .iter()
+            .find(|mount| mount.access == Some(SharedAccess::Home));
         let path = normal(&match path.strip_prefix("~/") {
-            Some(rest) => self.home.as_ref().unwrap_or(&self.cwd).join(rest),
+            Some(rest) => home.map_or(&*self.cwd, |home| home.target.as_ref()).join(rest),
             None => self.cwd.join(path),
         });
         // The run's own directories may be below the host's /workspace.
@@ -254,8 +255,8 @@ impl View {
                 wanted.display(),
                 [oci::WORKSPACE, "/tmp", oci::CHECKPOINTS, oci::CACHE].join(", "),
             );
-            let on_volume = |(point, name): &(PathBuf, String)| {
-                let rest = wanted.strip_prefix(point).ok()?.display();
+            let on_volume = |Mount { name, target, .. }: &Mount| {
+                let rest = wanted.strip_prefix(target).ok()?.display();
                 Some(format!(
                     "{path} is on shared volume {name}; give `holdfast cp` the path @{name}:{rest}"
                 ))

@@ -11,10 +11,10 @@ from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
-from neighbourhood import LATENCY_MAX, THREADS_MAX
 
 from cluster import wait
 from moosefs import HOST_PATH, await_offers, shared_cluster
+from neighbourhood import LATENCY_MAX, THREADS_MAX
 from tenancy import Tenant
 
 first, _, last = os.environ.get("HOLDFAST_PROMISES", "8").rpartition("-")

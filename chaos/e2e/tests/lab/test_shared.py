@@ -5,10 +5,10 @@ import signal
 import uuid
 
 import pytest
-from neighbourhood import member
 
 from cluster import wait
 from moosefs import HOST_PATH, MOUNT, await_offers, shared_cluster
+from neighbourhood import member
 from tenancy import Tenant, run_args
 
 DATA = ("--volume", "data:/data")
@@ -172,8 +172,8 @@ def test_no_tenant_reaches_anothers_directory(cluster, files, tenant, image_arch
     relative = "../../" + "/".join(victim.split("/")[-2:])
     script = f"""
         ln -s {victim} /data/absolute; ln -s {relative} /data/relative; ln -s / /data/top
-        cat {victim}/secret /data/*/secret /data/{relative}/secret /data/top{victim}/secret; ln {victim}/secret /data/hard
-        ls {MOUNT}/holdfast-*/; echo done
+        cat {victim}/secret /data/*/secret /data/{relative}/secret /data/top{victim}/secret
+        ln {victim}/secret /data/hard; ls {MOUNT}/holdfast-*/; echo done
     """
     assert "done\n" == other.run(script, *DATA) == other.run(script, *DATA, "--image", f"oci-archive:{image_archive}")
     (other.project / "planted").write_text("planted")
