@@ -144,7 +144,7 @@ pub(crate) enum Operation {
     /// Returns the bytes that a volume takes.
     Measure(Location),
     Remove(Location),
-    /// Writes a path as a tar archive.
+    /// Writes one byte as soon as it has found a path, and then the path as a tar archive.
     Download(Location, String),
     /// Unpacks a tar archive of at most this many bytes at a path, and returns its size.
     Upload(Location, String, u64),

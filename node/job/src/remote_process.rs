@@ -172,10 +172,20 @@ fn download(directory: &Path, path: &str) -> io::Result<()> {
     let source = resolve(&root, path, names_target(path));
     // Dropping the builder after an error would write the end marker, making a truncated archive look complete.
     let mut archive = ManuallyDrop::new(tar::Builder::new(BufWriter::with_capacity(256 << 10, io::stdout())));
-    root.walk(&source, tree::top_name(path.as_ref()), &mut |entry, file| match file {
-        Some(mut file) => tree::append(&mut archive, &entry, &mut file),
-        None => tree::append(&mut archive, &entry, &mut io::empty()),
+    let mut is_first = true;
+    root.walk(&source, tree::top_name(path.as_ref()), &mut |entry, file| {
+        if std::mem::take(&mut is_first) {
+            archive.get_mut().write_all(&[0])?;
+            archive.get_mut().flush()?;
+        }
+        match file {
+            Some(mut file) => tree::append(&mut archive, &entry, &mut file),
+            None => tree::append(&mut archive, &entry, &mut io::empty()),
+        }
     })?;
+    if is_first {
+        archive.get_mut().write_all(&[0])?;
+    }
     ManuallyDrop::into_inner(archive).into_inner()?.flush()
 }
 

@@ -2,7 +2,7 @@
 
 pub(crate) mod keeper;
 
-use std::io::{self, Write};
+use std::io::{self, Read, Write};
 use std::path::Path;
 use std::process::Stdio;
 use std::sync::Arc;
@@ -139,6 +139,10 @@ impl SharedVolume {
         self.open(context)?;
         let operation = Operation::Download(self.location.clone(), path.to_owned());
         run(context, &self.location.root, &operation, |_, mut archive| {
+            // The response begins now. A client waits only briefly for that, and a file may be locked for minutes.
+            if archive.read(&mut [0])? > 0 {
+                out.flush()?;
+            }
             io::copy(&mut archive, out).map(drop)
         })
     }
