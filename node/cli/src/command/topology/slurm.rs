@@ -79,6 +79,7 @@ pub(super) fn parse(text: &str) -> Result<Topology, String> {
             "the switches below {name} form a loop or have more than {} levels",
             levels.len()
         )),
+        None if topology.nodes.is_empty() => Err("it names no node".to_owned()),
         None => Ok(topology),
     }
 }
@@ -193,6 +194,7 @@ mod tests {
             ("\nSwitchName=a Node=x", "line 2: unknown key Node"),
             ("Include more.conf", "line 1: expected KEY=VALUE"),
             ("Nodes=x", "expected SwitchName"),
+            ("SwitchName=a", "it names no node"),
             ("SwitchName=a Nodes=x[1-99999999]", "at most 4096"),
         ] {
             assert!(parse(text).unwrap_err().contains(problem), "{text}");
