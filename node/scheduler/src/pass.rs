@@ -47,7 +47,7 @@ pub(crate) struct Pass {
     /// The same for the backfill hold, and for preemption.
     pub(crate) hold_tries: usize,
     pub(crate) preempt_tries: usize,
-    /// The victims of the guaranteed leases so far, and how many of those leases were planned afresh.
+    /// The victims of the guaranteed leases so far, and how many of those leases were replanned.
     pub(crate) reclaimed: BTreeSet<LeaseId>,
     pub(crate) reclaim_plans: usize,
     /// The commands of each plan that stops borrowers now, with the GPUs that they free.

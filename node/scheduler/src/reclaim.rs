@@ -3,7 +3,7 @@
 //! Each gets a plan: its victims, and the GPUs that it will have. Those are held until the last victim has stopped, or
 //! other leases would take the first ones and the victims would have stopped in vain. Plans do not wait for each other.
 //!
-//! All plans are made anew in one round, because each counts on the GPUs that the victims of the others leave over.
+//! All plans are recomputed in one round, because each relies on the spare GPUs of the other plans' victims.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
