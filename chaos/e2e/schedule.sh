@@ -23,6 +23,7 @@ nightly serving serving/test_services_*.py
 nightly sweeps sweeps/test_sweeps_*.py
 nightly customers customers/test_*.py
 nightly lab lab/test_*.py
+nightly slurm slurm/test_*.py
 nightly outages billing/test_outages.py
 nightly clock billing/test_clock.py
 nightly isolation isolation/test_{networks,paths,ray,egress,debian,hosts}.py

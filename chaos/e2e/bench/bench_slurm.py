@@ -1,6 +1,7 @@
-"""Compares Holdfast with Debian's Slurm on one node with 64 GPUs, and prints JSON. Needs root and slurm-wlm.
+"""Compares Holdfast with Debian's Slurm on one node with 64 GPUs, and prints JSON. Needs root.
 
-usage: HOLDFAST=target/release/holdfast \\
+usage: source chaos/e2e/lib/install.sh && source chaos/e2e/lib/slurm.sh && need_slurm
+  HOLDFAST=target/release/holdfast \\
     chaos/e2e/python.sh chaos/e2e/bench/bench_slurm.py [JOBS] [--array-only] [--systems NAME...]
 
 Each job takes one GPU and writes the time. The jobs are submitted as one array, and then by one CLI call each. Both
@@ -11,18 +12,17 @@ high-throughput guide and again with those for the lowest latency; each ratio is
 import argparse
 import json
 import os
-import stat
 import statistics
-import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, contextmanager, redirect_stdout
+from contextlib import contextmanager, redirect_stdout
 from dataclasses import dataclass
 from pathlib import Path
 
-from cluster import HOST, Arg, Cluster, wait
+from cluster import Arg, Cluster, wait
+from slurm import Slurm
 
 GPUS = 64
 REPEATS = 21
@@ -91,47 +91,26 @@ def holdfast(cluster: Cluster) -> Iterator[System]:
 
 
 @contextmanager
-def slurm(cluster: Cluster, name: str, jobs: int) -> Iterator[System]:
-    root = cluster.root / f"{name}-state"
-    for part in ("state", "spool", "dev"):
-        (root / part).mkdir(parents=True)
-    for index in range(GPUS):
-        os.mknod(root / "dev" / f"gpu{index}", stat.S_IFCHR, os.makedev(1, 3))
-    (root / "gres.conf").write_text(f"Name=gpu File={root}/dev/gpu[0-{GPUS - 1}]\n")
-    (root / "key").write_bytes(os.urandom(128))
-    (root / "key").chmod(0o600)
-    # Without CR_CPU, each job takes all of the node's memory, and they run one at a time.
-    settings = f"""ClusterName=bench SlurmctldHost=localhost({HOST}) SlurmUser=root AuthInfo=socket={root}/munge
-        SlurmctldPort={next(cluster.ports)} SlurmdPort={next(cluster.ports)} GresTypes=gpu
-        CommunicationParameters=NoInAddrAny,NoCtldInAddrAny SlurmdParameters=config_overrides
-        StateSaveLocation={root}/state SlurmdSpoolDir={root}/spool
-        SlurmctldPidFile={root}/controller.pid SlurmdPidFile={root}/node.pid
-        ProctrackType=proctrack/pgid TaskPlugin=task/none MpiDefault=none
-        SelectType=select/cons_tres SelectTypeParameters=CR_CPU
-        JobAcctGatherType=jobacct_gather/none JobCompType=jobcomp/none MinJobAge=10 MaxArraySize={jobs + 1}
-        SlurmctldDebug=error SlurmdDebug=error SchedulerParameters={SCHEDULERS[name]}""".split()
-    node = f"NodeName=localhost NodeAddr={HOST} CPUs={GPUS} Gres=gpu:{GPUS}"
-    (root / "slurm.conf").write_text("\n".join([*settings, node, "PartitionName=all Nodes=ALL Default=YES", ""]))
-    env = {**os.environ, "SLURM_CONF": str(root / "slurm.conf")}
+def slurm(name: str, jobs: int) -> Iterator[System]:
+    settings: dict[str, Arg] = {
+        "SchedulerParameters": SCHEDULERS[name],
+        "SelectTypeParameters": "CR_CPU",
+        "PreemptType": "preempt/none",
+        "PreemptMode": "OFF",
+        "MinJobAge": 10,
+        "MaxArraySize": jobs + 1,
+        "SlurmctldDebug": "error",
+        "SlurmdDebug": "error",
+    }
+    with Slurm(["n1"], gpus=GPUS, cpus=GPUS, accounting=False, settings=settings) as real:
 
-    def call(*args: Arg) -> str:
-        return subprocess.run(list(map(str, args)), env=env, capture_output=True, text=True, check=True).stdout
+        def submit(script: str, *flags: str) -> None:
+            real.call("sbatch", "--gres=gpu:1", "-o", os.devnull, *flags, "--wrap", script, timeout=RUN_SECONDS_MAX)
 
-    def submit(script: str, *flags: str) -> None:
-        call("sbatch", "--gres=gpu:1", "-o", os.devnull, *flags, "--wrap", script)
-
-    with ExitStack() as stack:
-        files = [f"--{flag}={root / file}" for flag, file in [("socket", "munge"), ("key-file", "key")]]
-        files += [f"--{flag}-file={root / flag}" for flag in ("pid", "seed")]
-        for daemon in (["munged", "-F", "-f", *files], ["slurmctld", "-D"], ["slurmd", "-D", "-N", "localhost"]):
-            process = stack.enter_context(subprocess.Popen(daemon, env=env, stdout=sys.stderr))
-            stack.callback(process.terminate)
-            wait((root / "munge").exists, "munged")
-        wait(lambda: "idle" in call("sinfo", "-h"), "Slurm's node")
         yield System(
             submit, lambda script, indexes: submit(script, f"--array={indexes}", "--wait"), "SLURM_ARRAY_TASK_ID"
         )
-        wait(lambda: not call("squeue", "-h"), "Slurm's jobs to end")
+        wait(lambda: not real.call("squeue", "-h"), "Slurm's jobs to end")
 
 
 def main() -> None:
@@ -145,7 +124,7 @@ def main() -> None:
     with redirect_stdout(sys.stderr), Cluster() as cluster:
         for name in args.systems:
             (directory := cluster.root / name).mkdir()
-            with slurm(cluster, name, jobs) if name in SCHEDULERS else holdfast(cluster) as system:
+            with slurm(name, jobs) if name in SCHEDULERS else holdfast(cluster) as system:
                 figures[name] = measure_array(system, directory, jobs)
                 if not args.array_only:
                     figures[name] |= measure_jobs(system.submit, directory, jobs)
