@@ -8,6 +8,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 pub use crate::gate::TaskId;
+use crate::lease::EndReason;
 use crate::setting::is_variable_name;
 
 /// Maximum tasks per array. Every node keeps a record of each in memory.
@@ -16,6 +17,10 @@ pub const TASKS_MAX: u32 = 100_000;
 const PARTS_MAX: usize = 4_096;
 /// Maximum variables per matrix.
 const AXES_MAX: usize = 32;
+
+/// The file beside a task's collected outputs that has its matrix variables. It is hidden, so that `*` omits it.
+#[doc(hidden)]
+pub const MATRIX_FILE: &str = ".matrix.json";
 
 /// One variable of a matrix.
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
@@ -104,6 +109,28 @@ pub enum ArrayError {
         "matrix variable {0:?} needs at least one value, and a unique name of letters, digits and _ without the prefix HOLDFAST_"
     )]
     Axis(String),
+}
+
+/// Narrows a rerun, which otherwise repeats every task that has not succeeded.
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct RerunTasks {
+    /// Only these indexes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub indexes: Option<ArraySpec>,
+    /// Only tasks that failed, and none that was cancelled.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub failed: bool,
+}
+
+impl RerunTasks {
+    /// Whether it selects a task that has not succeeded. `end` is unset if the task never got a lease.
+    #[must_use]
+    pub fn selects(&self, index: u32, end: Option<EndReason>) -> bool {
+        self.indexes.as_ref().is_none_or(|indexes| indexes.contains(index))
+            && (!self.failed || end.is_some_and(|end| end != EndReason::Released))
+    }
 }
 
 /// The tasks of an array.
@@ -216,6 +243,18 @@ impl ArraySpec {
         chosen.reverse();
         chosen
     }
+}
+
+/// Writes ascending indexes as `1-3,7`.
+#[doc(hidden)]
+#[must_use]
+pub fn format_indexes(indexes: Vec<u32>) -> String {
+    let ranges = indexes.chunk_by(|one, next| one.checked_add(1) == Some(*next));
+    let texts = ranges.map(|range| match range {
+        [first, .., last] => format!("{first}-{last}"),
+        single => single[0].to_string(),
+    });
+    Vec::from_iter(texts).join(",")
 }
 
 /// Returns the index range with one task for each combination of the matrix's values.

@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::array::{ArrayProgress, ArraySpec, TaskId};
+use crate::array::{ArrayProgress, ArraySpec, RerunTasks, TaskId};
 use crate::billing::account::{Cause, Notice};
 use crate::billing::runtime::{RankReport, RunTime};
 use crate::billing::terms::Repricing;
@@ -30,11 +30,14 @@ use crate::id::{Incarnation, LeaseId, Name, NodeId, ReservationId, TenantId, Tok
 use crate::image::Variant;
 use crate::job::Job;
 use crate::json_archive::{self, archive_as_json};
+use crate::lease_token::LeaseToken;
 use crate::link::{Port, Template};
 use crate::node_lease::LeaseTiming;
 use crate::outage::Outage;
+use crate::restart::{ExpirySignal, Restart};
 use crate::service_options::{KeyLimits, ServiceOptions};
 use crate::setting::Sealed;
+use crate::slurm::SlurmJob;
 use crate::ssh::SshKey;
 use crate::stall::{QuietRanks, Stall};
 use crate::subscription::SubscriptionKey;
@@ -63,6 +66,12 @@ macro_rules! fields {
             /// Overwrites the fields that are set in `newer`.
             pub fn merge(&mut self, newer: &Self) {
                 $(if newer.$name.is_some() { self.$name.clone_from(&newer.$name); })*
+            }
+
+            /// Unsets the fields whose names are not listed.
+            #[doc(hidden)]
+            pub fn retain(&mut self, names: &[&str]) {
+                $(self.$name.take_if(|_| !names.contains(&stringify!($name)));)*
             }
 
             /// Returns the name and cluster version of each field that is set.
@@ -332,6 +341,30 @@ fields! {
     no_borrow: bool = version::RELEASE_0_4;
     /// Cluster: its shared roots.
     shared_roots: BTreeMap<Name, SharedRoot> = version::RELEASE_0_4;
+    /// Lease: it does not enter the queue before this time.
+    begin: Timestamp = version::RELEASE_0_4;
+    /// Lease: those of `after_any` that must not succeed.
+    after_failure: Vec<LeaseId> = version::RELEASE_0_4;
+    /// Lease: the signal that precedes its expiry.
+    expiry_signal: ExpirySignal = version::RELEASE_0_4;
+    /// Lease: what follows an interruption.
+    restart: Restart = version::RELEASE_0_4;
+    /// Lease: how often it has started. Only counted with `restart`.
+    starts: u32 = version::RELEASE_0_4;
+    /// Lease: the most memory that one of its ranks has used, as of their exits.
+    peak_memory_mib: u32 = version::RELEASE_0_4;
+    /// Lease: its secret variables, as an encrypted JSON object. An array's tasks read those of their run.
+    sealed_environment: Box<Sealed> = version::RELEASE_0_4;
+    /// Lease: the access token of its workload.
+    token: Box<LeaseToken> = version::RELEASE_0_4;
+    /// Access token: the lease whose workload holds it.
+    token_of: LeaseId = version::RELEASE_0_4;
+    /// Lease: it was submitted with Slurm's commands.
+    slurm: Box<SlurmJob> = version::RELEASE_0_4;
+    /// Cluster: the GPU models of each partition alias; none stands for any.
+    partitions: BTreeMap<Name, Vec<Name>> = version::RELEASE_0_4;
+    /// Lease: its rerun repeats only these tasks.
+    rerun_tasks: Box<RerunTasks> = version::RELEASE_0_4;
 }
 
 impl Fields {
@@ -340,7 +373,20 @@ impl Fields {
     #[must_use]
     pub fn is_gated(&self) -> bool {
         self.task.is_none()
-            && (self.array.is_some() || self.wait_for_quota == Some(true) || self.dependencies().next().is_some())
+            && (self.array.is_some()
+                || self.begin.is_some()
+                || self.wait_for_quota == Some(true)
+                || self.dependencies().next().is_some())
+    }
+
+    /// Whether a lease with these fields may be placed on several nodes.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn may_span(&self, request: &crate::lease::ResourceRequest) -> bool {
+        match request.is_cpu_only() {
+            true => self.nodes > Some(1),
+            false => request.devices_max > 1 && !request.single_node && self.nodes != Some(1),
+        }
     }
 
     /// The leases that a lease waits for or reads.
@@ -377,7 +423,9 @@ impl Fields {
         let nvlink = self.host.iter().flat_map(|host| &host.nvlink_domain);
         let checked = self.host.iter().flat_map(|host| &host.mounts);
         let shared = self.mounts.iter().flatten().flat_map(|mount| mount.access);
+        let peak = self.run_time.iter().flat_map(|time| time.peak_memory_mib);
         versions
+            .chain(peak.map(|_| version::RELEASE_0_4))
             .chain(checked.map(|_| version::RELEASE_0_4))
             .chain(shared.map(|_| version::RELEASE_0_4))
             .chain(nvlink.map(|_| version::RELEASE_0_4))

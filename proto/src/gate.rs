@@ -95,7 +95,7 @@ pub enum GateChange {
 #[serde(rename_all = "kebab-case")]
 #[non_exhaustive]
 pub enum GateFailure {
-    /// A lease that had to succeed did not.
+    /// A lease that had to succeed did not, or one that had to fail succeeded.
     Dependency {
         /// Which one.
         lease: LeaseId,
@@ -121,8 +121,8 @@ impl fmt::Display for GateFailure {
                     EndReason::Preempted => "was preempted",
                     EndReason::Capped => "reached its cost cap",
                     EndReason::NotStarted => "never started",
-                    // `Completed` is only here for exhaustiveness: a dependency that completed is never a failure.
-                    EndReason::Completed | EndReason::Failed => "failed",
+                    EndReason::Completed => "succeeded",
+                    EndReason::Failed => "failed",
                 };
                 match label {
                     Some(label) => write!(out, "its dependency {label} ({lease}) {how}"),

@@ -157,10 +157,18 @@ pub struct ResourceRequest {
 }
 
 impl ResourceRequest {
-    /// Whether it requests no GPUs. Its CPU and memory are then totals, on one node.
+    /// Whether it requests no GPUs. Its CPU and memory are then totals, which its nodes share evenly.
     #[must_use]
     pub fn is_cpu_only(&self) -> bool {
         self.devices_min == 0
+    }
+
+    /// Returns the CPU and memory on each of the nodes of a request without GPUs.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn on_each(&self, nodes: Option<u32>) -> (u32, u32) {
+        let nodes = nodes.unwrap_or(1).max(1);
+        (self.cpu_milli_per_device / nodes, self.memory_mib_per_device / nodes)
     }
 }
 

@@ -163,9 +163,11 @@ fn allowed_for_node_lease(action: NodeLeaseAction) -> Allowed<'static> {
 fn allowed_for_setting(setting: &Setting) -> Allowed<'_> {
     match setting {
         Setting::Secret { tenant, .. } | Setting::SshKey(tenant, ..) => Allowed::TenantOf(tenant),
-        Setting::Image { .. } | Setting::Template(..) | Setting::Demote { .. } | Setting::Topology(_) => {
-            Allowed::Operator
-        }
+        Setting::Image { .. }
+        | Setting::Template(..)
+        | Setting::Demote { .. }
+        | Setting::Topology(_)
+        | Setting::Partition(..) => Allowed::Operator,
         Setting::Volume(_, action) if let VolumeAction::Report(copy, _) = &**action => Allowed::Node(copy.node),
         Setting::Volume(_, action) if let VolumeAction::ReportMirror(node, ..) = &**action => Allowed::Node(*node),
         Setting::Volume(_, action) if let VolumeAction::Measure(size) = &**action => Allowed::Node(size.node),

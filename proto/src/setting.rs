@@ -127,6 +127,8 @@ pub enum Setting {
     Topology(Box<Topology>),
     /// A command about a shared root.
     SharedRoot(Name, Box<RootAction>),
+    /// Sets or removes the GPU models of a partition alias.
+    Partition(Name, Option<Vec<Name>>),
 }
 
 archive_as_json!(Setting, json_archive::exact);

@@ -53,6 +53,8 @@ mod voters;
 
 use std::sync::Arc;
 
+#[doc(hidden)]
+pub use decide::LEASE_FIELDS;
 use draft::Draft;
 pub use encode::DecodeError;
 use holdfast_proto::command::Envelope;

@@ -183,7 +183,9 @@ fn jobs_do_not_depend_on_the_http_api_nor_the_scheduler_on_nvml() {
 fn the_client_needs_nothing_of_the_daemon() {
     let mut found = dependencies("holdfast-cli");
     found.retain(|name| name.starts_with("holdfast-"));
-    let allowed = ["base", "cli", "client", "commit", "model", "net", "proto", "proxy"];
+    let allowed = [
+        "base", "cli", "client", "commit", "model", "net", "proto", "proxy", "slurm",
+    ];
     assert_eq!(found, allowed.map(|name| format!("holdfast-{name}")).into());
 }
 
@@ -282,6 +284,7 @@ fn the_daemon_starts_tools_through_their_table() {
         "node/job/src/confine.rs",
         "node/job/src/oci/tools.rs",
         "node/job/src/tool.rs",
+        "node/slurm/src/agent/",
         "node/src/doctor/framework.rs",
     ];
     let calls = [" Command::new(", "(Command::new(", "::Command::new("];

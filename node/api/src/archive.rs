@@ -85,8 +85,7 @@ pub async fn list(
     Ok(views)
 }
 
-/// Returns a lease's request, conditions, dependency and array fields, and charges, however many other events lie
-/// between them.
+/// Returns a lease's request, placements, results and charges, however many other events lie between them.
 pub(crate) async fn events(api: &Api, lease: LeaseId) -> Result<Vec<Arc<EventRecord>>, HistoryError> {
     let (mut found, mut after) = (Vec::new(), Cursor::default());
     loop {
@@ -96,7 +95,8 @@ pub(crate) async fn events(api: &Api, lease: LeaseId) -> Result<Vec<Arc<EventRec
             matches!(
                 record.event,
                 Event::LeaseRequested(_) | Event::LeaseConditioned { .. } | Event::LeaseCharged(_)
-            ) || matches!(&record.event, Event::FieldsSet(set) if is_about_gate(&set.fields))
+                | Event::PlacementCommitted { .. } | Event::AllocationExited { .. }
+            ) || matches!(&record.event, Event::FieldsSet(set) if record.cursor.index == lease.index || is_result(&set.fields))
         }));
         match more {
             Some(last) => after = last,
@@ -105,9 +105,8 @@ pub(crate) async fn events(api: &Api, lease: LeaseId) -> Result<Vec<Arc<EventRec
     }
 }
 
-/// Whether the fields concern a lease's gate: the dependencies or array scheduling that hold back its start.
-fn is_about_gate(fields: &Fields) -> bool {
-    fields.is_gated() || fields.task.is_some() || fields.gate_failure.is_some() || fields.array_result.is_some()
+fn is_result(fields: &Fields) -> bool {
+    fields.gate_failure.is_some() || fields.array_result.is_some() || fields.starts.or(fields.peak_memory_mib).is_some()
 }
 
 /// Merges the fields that some events set on a lease.
@@ -138,6 +137,17 @@ async fn open(api: &Api, ended: EndedLease) -> Result<Option<ArchivedLease>, His
 }
 
 impl ArchivedLease {
+    pub(crate) fn parts(&self) -> (&EndedLease, &LeaseRequested) {
+        (&self.ended, &self.requested)
+    }
+
+    fn charges(&self) -> impl Iterator<Item = (&ChargeLine, Cursor)> {
+        self.records.iter().filter_map(|record| match &record.event {
+            Event::LeaseCharged(line) => Some((line, record.cursor)),
+            _ => None,
+        })
+    }
+
     pub(crate) fn records(&self) -> &[Arc<EventRecord>] {
         &self.records
     }
@@ -207,6 +217,8 @@ impl ArchivedLease {
             standby: Vec::new(),
             drain_deadline_ms: None,
             goodput: None,
+            elapsed_ms: crate::bill::elapsed_ms(self.charges().map(|(line, _)| line)),
+            peak_memory_mib: fields.peak_memory_mib,
             gpus_checked_ms: None,
         };
         crate::array::view::with_totals(state, &fields, ended.ended_at, view)
@@ -232,10 +244,7 @@ impl ArchivedLease {
 
     /// The final bill.
     pub fn bill(&self, state: &Machine) -> Bill {
-        let lines = self.records.iter().filter_map(|record| match &record.event {
-            Event::LeaseCharged(line) => Some(charged_line(line, Some(record.cursor))),
-            _ => None,
-        });
+        let lines = self.charges().map(|(line, at)| charged_line(line, Some(at)));
         Bill {
             lease: self.ended.lease,
             currency: currency_of(state, self.requested.tariff),

@@ -152,6 +152,12 @@ pub async fn issue_many(
             )));
             continue;
         }
+        // A ciphertext could be a colleague's, and a token's ID another's.
+        if command.split().1.sealed_environment.is_some() || command.split().1.token.is_some() {
+            let detail = "a lease with a token or a secret environment must be requested over HTTP";
+            results.push(Err(Failure::bad_request(detail)));
+            continue;
+        }
         if matches!(command.split().0, Command::Service { .. }) {
             results.push(Err(Failure::bad_request("a service must be changed over HTTP")));
             continue;

@@ -9,6 +9,7 @@ use holdfast_proto::gate::{DEPENDENCIES_MAX, GateFailure, GateProblem};
 use holdfast_proto::id::{LeaseId, RequestId, TenantId};
 use holdfast_proto::lease::EndReason;
 use holdfast_proto::rejection::Rejection;
+use holdfast_proto::time::Timestamp;
 use holdfast_proto::version::ARRAYS;
 use holdfast_storage::machine::State;
 
@@ -58,6 +59,11 @@ fn parse(options: &LeaseOptions) -> Result<Fields, Failure> {
         };
         fields.array = Some(Box::new(spec.map_err(invalid)?));
     }
+    fields.begin = options.begin_ms.map(Timestamp);
+    fields.after_failure.take_if(|ids| ids.is_empty());
+    if let Some(ids) = &fields.after_failure {
+        fields.after_any.get_or_insert_default().extend(ids);
+    }
     // Drop empty options, so that they do not require a newer cluster version.
     fields.after.take_if(|ids| ids.is_empty());
     fields.after_any.take_if(|ids| ids.is_empty());
@@ -100,7 +106,11 @@ pub(crate) async fn resolve(
         }
         let ended = ended.filter(|ended| is_visible(&ended.tenant)).ok_or_else(unknown)?;
         // A dependency must have succeeded unless it is in `after_any` and not in `after`.
-        if (is_in(&fields.after) || !is_in(&fields.after_any)) && ended.reason != EndReason::Completed {
+        let is_unmet = match ended.reason {
+            EndReason::Completed => is_in(&fields.after_failure),
+            _ => is_in(&fields.after) || !is_in(&fields.after_any),
+        };
+        if is_unmet {
             let (label, reason) = (ended.label, ended.reason);
             let detail = format!(
                 "the lease could never start: {}",
@@ -120,6 +130,7 @@ pub(crate) async fn resolve(
         for ids in fields
             .after
             .iter_mut()
+            .chain(&mut fields.after_failure)
             .chain(fields.after_any.as_mut().filter(|_| !has_files))
         {
             ids.retain(|id| *id != lease);

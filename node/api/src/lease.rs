@@ -79,6 +79,7 @@ pub(crate) async fn create_with_options(
     Planned(body, names_plan): Planned<LeaseRequest>,
 ) -> Result<Response, Failure> {
     let (mut spec, options) = (body.order, body.options);
+    let caller = caller.in_project(options.project.as_ref())?;
     let tenant = tenant_of(&caller, spec.tenant.clone())?;
     if spec.resume_from.is_some() && spec.checkpoint_dir.is_none() {
         spec.checkpoint_dir = crate::order::resume::inherited_dir(&fresh(&api).await?.state, &tenant, &spec);
@@ -99,6 +100,7 @@ pub(crate) async fn create_with_options(
     check_rack_power(&api.parts().committed.state(), &resource_request, &constraints)?;
     fields.merge(&shares(&spec, api.parts().committed.state().cluster.level));
     fields.merge(&option_fields);
+    fields.merge(&crate::lease_token::seal(&api, &tenant, &options).await?);
     fields.merge(&plan::fields(&api.parts().committed.state(), &spec, names_plan));
     fields.merge(&crate::link::of_request(&api, &tenant, &spec, &options).await?);
     let done = issue(&api, &caller, request, command(spec, tenant).with_fields(fields))
@@ -354,6 +356,7 @@ pub fn view(state: &Machine, lease: &Lease, now: Timestamp) -> LeaseView {
     let members = placement.into_iter().flat_map(|placement| &placement.members);
     let ownership = state.ownership(&Entity::Lease(lease.id()));
     let (fields, checked) = (state.lease_fields(lease.id()), state.checks_passed(devices(lease)));
+    let bill = state.bill(lease, now);
     let view = LeaseView {
         owner: ownership.owner.map(str::to_owned),
         shared: ownership.is_shared,
@@ -398,7 +401,7 @@ pub fn view(state: &Machine, lease: &Lease, now: Timestamp) -> LeaseView {
         currency: currency_of(state, requested.tariff),
         micros_per_hour: placement.map(|placement| placement.micros_per_hour),
         charged_micros: lease.meter.charged_micros,
-        so_far_micros: state.bill(lease, now).total_micros,
+        so_far_micros: bill.total_micros,
         // An ended lease's cost is final.
         as_of_ms: if lease.status.is_ended() { lease.since.0 } else { now.0 },
         command: requested.workload.command.clone(),
@@ -416,6 +419,8 @@ pub fn view(state: &Machine, lease: &Lease, now: Timestamp) -> LeaseView {
         standby: standby(state, lease),
         drain_deadline_ms: drain_deadline(state, lease),
         goodput: None,
+        elapsed_ms: crate::bill::elapsed_ms(bill.lines.iter().chain(&bill.running)),
+        peak_memory_mib: fields.peak_memory_mib,
         gpus_checked_ms: checked.filter(|_| lease.keeps_placement()).map(|at| at.0),
     };
     array::view::with_totals(state, fields, now, view)

@@ -44,6 +44,7 @@ mod invitation;
 pub mod join;
 pub mod lane;
 pub mod lease;
+mod lease_token;
 mod link;
 mod list;
 pub mod log;
@@ -88,6 +89,7 @@ mod session;
 mod shared_root;
 #[doc(hidden)]
 pub mod sign_in;
+mod slurm;
 pub mod source;
 mod ssh;
 pub mod state;

@@ -145,7 +145,8 @@ pub async fn logs(
     let is_ndjson = accept.is_some_and(|accept| accept.contains("application/x-ndjson"));
     // Plain text needs line buffering only if several ranks could interleave.
     let members = lease.and_then(|lease| Some(lease.placement.as_ref()?.members.len()));
-    options.raw |= !is_ndjson && (query.rank.is_some() || members == Some(1) || devices_max <= 1);
+    let is_gang = api.parts().committed.state().lease_fields(id).nodes > Some(1);
+    options.raw |= !is_ndjson && (query.rank.is_some() || members == Some(1) || (devices_max <= 1 && !is_gang));
     let (out, lines) = channel(if options.raw { CHUNKS_QUEUED } else { LINES_QUEUED });
     let follow = LogFollower {
         api: api.clone(),

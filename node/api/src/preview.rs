@@ -49,6 +49,7 @@ pub(crate) async fn preview_with_options(
     reading: Reading,
     Planned(LeaseRequest { mut order, options, .. }, names_plan): Planned<LeaseRequest>,
 ) -> Result<Response, Failure> {
+    let caller = caller.in_project(options.project.as_ref())?;
     let tenant = tenant_of(&caller, order.tenant.clone())?;
     let mut option_fields = gate::admit(&api, &caller, None, &tenant, &options).await?;
     option_fields.merge(&plan::fields(&reading.state, &order, names_plan));

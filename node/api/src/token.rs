@@ -155,7 +155,7 @@ pub(crate) async fn list_managed(
     }
     let (state, now) = (&reading.state, token_time(&api).0);
     let all = state.access_tokens.values();
-    let managed = all.filter(|other| state.manages_token(caller.token, other.token.token));
+    let managed = all.filter(|other| state.manages_token(caller.token, other.token.token) && is_listed(state, other));
     let tokens = managed.map(|token| access_token_view(state, token, now)).collect();
     Ok(reading.respond(&newest_first(tokens)))
 }
@@ -167,6 +167,7 @@ pub async fn list(State(api): State<Api>, reading: Reading) -> Result<Response, 
     let mut tokens: Vec<TokenView> = state
         .access_tokens
         .values()
+        .filter(|token| is_listed(state, token))
         .map(|token| access_token_view(state, token, now))
         .collect();
     tokens.extend(
@@ -176,6 +177,11 @@ pub async fn list(State(api): State<Api>, reading: Reading) -> Result<Response, 
             .map(|token| join_token_view(state, token, now)),
     );
     Ok(reading.respond(&newest_first(tokens)))
+}
+
+/// The tokens of ended leases would crowd out all others.
+fn is_listed(state: &holdfast_storage::machine::State, access: &holdfast_storage::machine::state::Access) -> bool {
+    !access.revoked || state.lease_of_token(access.token.token).is_none()
 }
 
 fn newest_first(mut tokens: Vec<TokenView>) -> TokenList {

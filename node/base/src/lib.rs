@@ -11,6 +11,8 @@ mod compat;
 #[doc(hidden)]
 pub mod archive;
 pub mod bearer;
+#[doc(hidden)]
+pub mod channel;
 pub mod decimal;
 pub mod document;
 pub mod duration;

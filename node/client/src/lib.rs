@@ -56,6 +56,10 @@ use crate::wire::problem::{Problem, code};
 use crate::wire::workspace::{SNAPSHOT_PENDING, SNAPSHOT_TIMEOUT};
 use crate::wire::{AGE_MS, INDEX, NODES, REQUEST_ID};
 
+/// In a sandbox, which cannot reach a node's loopback address: the Unix socket that leads to it.
+#[doc(hidden)]
+pub const SOCKET_VARIABLE: &str = "HOLDFAST_SOCKET";
+
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Failed TCP keepalive probes after which a stream reconnects.
 const PROBES_MAX: u32 = 3;
@@ -150,7 +154,25 @@ impl Client {
         clock: Arc<dyn Clock>,
         entropy: Arc<dyn Entropy>,
     ) -> Result<Self, ClientError> {
-        let http = reqwest::Client::builder()
+        Self::through(None, addresses, tls, bearer, clock, entropy)
+    }
+
+    /// As [`Self::new`], but connects to a Unix socket if one is given. See [`SOCKET_VARIABLE`].
+    #[doc(hidden)]
+    pub fn through(
+        socket: Option<&std::path::Path>,
+        addresses: Vec<String>,
+        tls: ClientConfig,
+        bearer: Option<&BearerToken>,
+        clock: Arc<dyn Clock>,
+        entropy: Arc<dyn Entropy>,
+    ) -> Result<Self, ClientError> {
+        let builder = match socket {
+            #[cfg(unix)]
+            Some(socket) => reqwest::Client::builder().unix_socket(socket),
+            _ => reqwest::Client::builder(),
+        };
+        let http = builder
             .tls_backend_preconfigured(tls)
             .https_only(true)
             .no_proxy()

@@ -46,6 +46,7 @@ pub mod service;
 pub mod session;
 #[doc(hidden)]
 pub mod shared_root;
+pub mod slurm;
 pub mod ssh;
 pub mod state;
 pub mod storage;

@@ -13,7 +13,7 @@ use holdfast_storage::machine::state::{Lease, Run};
 use holdfast_storage::machine::view;
 
 use crate::assignment::{Assignment, Assignments, GpuFraction, PlacementStatus, RankSpec, RankStatus, RunKey};
-use crate::supervisor::checkpoint_path;
+use crate::supervisor::{checkpoint_path, expiry_signal};
 
 /// Returns a node's assignments. `runs` are the runs that have a directory on it.
 pub fn assignments(state: &State, node: NodeId, runs: &[RunKey]) -> Assignments {
@@ -77,6 +77,8 @@ fn requested(state: &State, lease: &Lease, node: NodeId) -> Arc<LeaseRequested> 
             .clone()
             .map(|path| (checkpoint_path::VARIABLE, path)),
     );
+    let warning = fields.expiry_signal.map(expiry_signal::encode);
+    defaults.extend(warning.map(|value| (expiry_signal::VARIABLE, value)));
     if let Some(fabric) = state.fabric_of(node).filter(|_| fields.rdma == Some(true)) {
         let ports: Vec<_> = fabric
             .ports

@@ -271,6 +271,33 @@ impl Group {
             .unwrap_or(0)
     }
 
+    /// Returns the bytes of anonymous and shared memory, and those of the page cache.
+    pub(crate) fn memory_in_use(&self) -> (u64, u64) {
+        let Some(cgroup) = self.seats.get("memory") else {
+            return (0, 0);
+        };
+        let names = match cgroup.version {
+            Version::V1 => ["total_rss ", "total_shmem ", "total_cache "],
+            Version::V2 => ["anon ", "shmem ", "file "],
+        };
+        let text = read(&cgroup.dir, "memory.stat");
+        let value = |name| {
+            text.lines()
+                .find_map(|line| line.strip_prefix(name)?.parse::<u64>().ok())
+        };
+        let [anonymous, shared, files] = names.map(|name| value(name).unwrap_or(0));
+        (anonymous + shared, files.saturating_sub(shared))
+    }
+
+    /// Returns the most bytes that it was ever charged, or 0 if the kernel does not say.
+    pub(crate) fn memory_peak(&self) -> u64 {
+        let text = self.seats.get("memory").map(|cgroup| match cgroup.version {
+            Version::V1 => read(&cgroup.dir, "memory.max_usage_in_bytes"),
+            Version::V2 => read(&cgroup.dir, "memory.peak"),
+        });
+        text.and_then(|text| text.trim().parse().ok()).unwrap_or(0)
+    }
+
     /// Removes the empty cgroup, its descendants and, if unused, the node's root. Returns false if the cgroup is still
     /// busy.
     pub fn remove(&self) -> bool {

@@ -7,8 +7,10 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::path::{Path, PathBuf};
 
 use holdfast_proto::billing::account::Notice;
+use holdfast_proto::slurm::REQUEUED_FILE;
 use holdfast_proto::time::Span;
 use holdfast_storage::machine::State;
+use holdfast_storage::machine::state::{Lease, Member, Placement};
 use rustix::fs::{AtFlags, CWD, Mode, OFlags, fchmod, mkdirat, openat, renameat, unlinkat};
 use rustix::io::Errno;
 use serde_json::json;
@@ -52,6 +54,10 @@ impl Notices {
     pub fn follow(&mut self, state: &State, runs: &[RunKey]) {
         let before = std::mem::take(&mut self.published);
         for run in runs {
+            if is_requeued(state, *run) {
+                // Without it, the job gets SIGTERM in place of the signal that it has asked for.
+                let _ = mark_requeued(&self.directory.join(format!("{RUN_DIR_PREFIX}{run}")));
+            }
             // Not `notice_of`: a run that is still stopping keeps its notice when the lease is placed again.
             let notice = state.lease_fields(run.lease).notice;
             let notice = notice.filter(|notice| notice.epoch == run.epoch);
@@ -71,6 +77,26 @@ impl Notices {
             self.published.insert(*run, (notice, written.is_ok()));
         }
     }
+}
+
+/// Whether a run of a Slurm job is being stopped so that the job can start again, while all its ranks can still save.
+fn is_requeued(state: &State, run: RunKey) -> bool {
+    let is_leaving = |lease: &Lease| {
+        let placement = lease.placements().find(|placement| placement.epoch == run.epoch);
+        let runs = |placement: &Placement| {
+            placement.members.iter().any(Member::may_run)
+                && placement.members.iter().all(|member| member.lost.is_none())
+        };
+        lease.end_reason().is_none()
+            && placement.is_some_and(|placement| runs(placement) && (placement.given_up || run.epoch < lease.epoch))
+    };
+    state.lease_fields(run.lease).slurm.is_some() && state.leases.get(&run.lease).is_some_and(|lease| is_leaving(lease))
+}
+
+fn mark_requeued(run_directory: &Path) -> Result<(), Errno> {
+    let directory = open_directory(open_directory(CWD, run_directory)?, DIRECTORY.as_ref())?;
+    let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
+    openat(&directory, REQUEUED_FILE, flags, Mode::empty()).map(drop)
 }
 
 /// Replaces or removes the file. It follows no link, because a workload outside a sandbox can write to its run's directory.

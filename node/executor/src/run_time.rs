@@ -7,7 +7,7 @@ use holdfast_proto::command::Command;
 use holdfast_proto::fields::Fields;
 use holdfast_proto::id::NodeId;
 use holdfast_proto::placement::Exit;
-use holdfast_proto::version::ACCOUNTING;
+use holdfast_proto::version::{ACCOUNTING, RELEASE_0_4};
 use holdfast_storage::machine::State;
 
 use crate::assignment::RunKey;
@@ -57,7 +57,9 @@ impl Reporter {
                     (Some(ActualState::Ended(exit)), true) => exited(exit.clone()),
                     (None, true) => exited(Exit::Vanished),
                     (Some(ActualState::Running { frozen: false, .. }), false) => {
-                        let time = core.processes().run_time(run, now_ms)?;
+                        let mut time = core.processes().run_time(run, now_ms)?;
+                        // It may have exited just now.
+                        time.peak_memory_mib = None;
                         with_time(
                             Command::ReportStarted {
                                 lease,
@@ -85,7 +87,11 @@ pub(crate) fn measured(report: Command, processes: &mut impl Processes, state: &
         Command::ReportExited {
             lease, epoch, attempt, ..
         } if state.cluster.level >= ACCOUNTING => {
-            with_time(report, processes.run_time(RunKey { lease, epoch, attempt }, now_ms))
+            let mut time = processes.run_time(RunKey { lease, epoch, attempt }, now_ms);
+            if let Some(time) = time.as_mut().filter(|_| state.cluster.level < RELEASE_0_4) {
+                time.peak_memory_mib = None;
+            }
+            with_time(report, time)
         }
         _ => report,
     }

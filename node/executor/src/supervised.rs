@@ -511,7 +511,8 @@ fn ended_run_time(directory: &Path, now_ms: u64) -> Option<RunTime> {
             )
         }
     };
-    let time = progress.map_or(time, |progress| progress.with_stop(time, ended_ms));
+    let mut time = progress.map_or(time, |progress| progress.with_stop(time, ended_ms));
+    time.peak_memory_mib = crate::supervisor::peak_memory::read(directory);
     // A run of an earlier boot had ended when this one began.
     let ended_ms = if boot_id == procfs::boot_id() { ended_ms } else { 0 };
     Some(time.exited(Span(now_ms.saturating_sub(ended_ms))))

@@ -28,6 +28,7 @@ pub(crate) mod clock;
 pub(crate) mod container;
 pub mod control;
 mod error;
+pub(crate) mod expiry_signal;
 mod guard;
 mod hold;
 mod identity;
@@ -38,6 +39,7 @@ pub mod open_files;
 pub mod output;
 #[doc(hidden)]
 pub mod pause;
+pub(crate) mod peak_memory;
 #[doc(hidden)]
 pub mod placeholders;
 pub(crate) mod process;
@@ -56,12 +58,14 @@ mod termination;
 
 use self::control::{ControlServer, RunResponse, Status};
 use self::error::{SuperviseError, os, system};
+use self::expiry_signal::Warning;
 use self::guard::{FromGuard, Guard, NEVER, ToGuard};
 use self::hold::Holds;
 use self::identity::{identity, nonce};
 use self::lifecycle::{Action, EndCause, Lifecycle, Phase};
 use self::oom::OomWatch;
 use self::pause::PauseServer;
+use self::peak_memory::PeakMemory;
 use self::placeholders::PlaceholderListener;
 use self::process::ForkSide;
 use self::process_tree::ProcessTree;
@@ -167,6 +171,8 @@ struct Supervisor {
     shutdown: Shutdown,
     sweep_backoff_ms: u8,
     oom: OomWatch,
+    peak_memory: PeakMemory,
+    warning: Option<Warning>,
     progress: Recorder,
     placeholder_listener: PlaceholderListener,
 }
@@ -234,6 +240,8 @@ impl Supervisor {
         Ok(Self {
             dir: dir.to_owned(),
             lifecycle: Lifecycle::new(&spec),
+            peak_memory: PeakMemory::default(),
+            warning: Warning::of(&spec),
             shutdown: Shutdown::open(dir, &spec).map_err(system("open the shutdown pipe"))?,
             pause: PauseServer::bind(dir, &group).map_err(system("bind the pause socket"))?,
             spec,
@@ -298,6 +306,8 @@ impl Supervisor {
             self.terminate();
             let seen_ms = clock::boot_ms();
             self.report_oom(seen_ms);
+            self.peak_memory.sample(&self.tree.group, seen_ms);
+            self.warn_of_expiry();
             if let Some(started_ms) = self.started_boot_ms {
                 self.progress
                     .record(Progress::new(started_ms, seen_ms, &self.lifecycle));
@@ -321,6 +331,7 @@ impl Supervisor {
             let wakes = [
                 self.lifecycle.next_wake(),
                 scan,
+                self.warning_due_ms(),
                 self.shutdown.due_ms(self.lifecycle.phase()),
                 self.progress.next_ms,
                 self.placeholder_listener.next_ms(),
@@ -528,6 +539,7 @@ impl Supervisor {
         if let Some(line) = self.oom.check(&self.tree.group, self.spec.limits.memory_bytes, NEVER) {
             self.streams.report(&line);
         }
+        self.peak_memory.record(&self.tree.group, &self.dir);
         for _ in 0..REMOVE_ROUNDS {
             if self.tree.group.remove() {
                 break;

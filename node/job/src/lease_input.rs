@@ -326,12 +326,34 @@ impl<'a> Download<'a> {
                 into.write(&entry, &mut ProgressReader(content, self))
             })?;
         }
+        if let Some(index) = source.index.filter(|_| bytes > 0) {
+            self.write_matrix(index)?;
+        }
         self.used_bytes += bytes;
         self.empty.extend((bytes == 0).then(|| source.to_string()));
         let shown = |path: &PathBuf| destination_of(path).display().to_string();
         self.differing.extend(selected.differing.iter().map(shown));
         self.dangling.extend(selected.dangling.iter().map(shown));
         Ok(())
+    }
+
+    /// Puts a task's matrix variables beside its outputs.
+    fn write_matrix(&self, index: u32) -> io::Result<()> {
+        let state = (self.preparation.context.state)();
+        let variables = state.array(self.input.lease).map(|array| array.spec().variables(index));
+        let Some(variables) = variables.filter(|variables| !variables.is_empty()) else {
+            return Ok(());
+        };
+        let text = serde_json::to_string(&std::collections::BTreeMap::from_iter(variables))? + "\n";
+        let entry = crate::tree::Entry {
+            path: Path::new(&self.input.destination)
+                .join(index.to_string())
+                .join(holdfast_proto::array::MATRIX_FILE),
+            mode: 0o644,
+            modified_s: state.applied.stamp.0 / 1_000,
+            kind: crate::tree::Kind::File(text.len() as u64),
+        };
+        self.into.write(&entry, &mut text.as_bytes())
     }
 
     fn tick(&mut self) -> io::Result<()> {

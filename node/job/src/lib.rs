@@ -32,6 +32,7 @@ mod compat;
 
 mod access;
 mod admission;
+mod api_socket;
 pub mod boards;
 mod bucket;
 mod cache_scope;

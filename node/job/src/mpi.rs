@@ -3,37 +3,38 @@
 //! Every rank starts as [`rank_main`]. The others connect to rank 0 and wait for commands. Rank 0 writes a hostfile and runs the
 //! tenant's command, whose `mpirun` calls [`launch_main`] in place of `ssh`; rank 0 relays that to the rank that it names.
 
-mod channel;
-
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::io::{self, Write};
-use std::net::{Ipv4Addr, Ipv6Addr, TcpListener, TcpStream};
-use std::os::fd::AsRawFd;
+use std::net::{Ipv4Addr, TcpListener, TcpStream};
 use std::os::unix::process::ExitStatusExt;
 use std::process::{Command, ExitCode, ExitStatus, Stdio};
-use std::sync::{Arc, Mutex, mpsc};
-use std::time::Duration;
+use std::sync::{Arc, Mutex};
 
+use holdfast_base::channel::{self, Channel, accept};
+use holdfast_proto::slurm::KEY_VARIABLE;
 use nix::sys::signal::{SaFlags, SigAction, SigHandler, SigSet, Signal, sigaction};
+use serde::{Deserialize, Serialize};
 
-use self::channel::{Channel, Message};
 use crate::{failed, lock};
 
 /// The hidden subcommand that wraps the workload.
 pub const RANK_COMMAND: &str = "mpi-rank";
 /// The hidden subcommand that stands in for `ssh`.
 pub const LAUNCH_COMMAND: &str = "mpi-launch";
-/// Holds the lease's key.
-pub(crate) const KEY_VARIABLE: &str = "HOLDFAST_MPI_KEY";
 /// Holds the loopback port on which rank 0 relays.
 const RELAY_VARIABLE: &str = "HOLDFAST_MPI_RELAY";
-/// Timeout for connecting to rank 0. The ranks start together, once all are prepared.
-const JOIN_TIMEOUT: Duration = Duration::from_secs(120);
-const RETRY_EVERY: Duration = Duration::from_millis(100);
 /// The exit codes of `ssh` for a failed connection and of a shell for a missing command.
 const EXIT_NO_CONNECTION: u8 = 255;
 const EXIT_NOT_FOUND: u8 = 127;
+
+#[derive(Serialize, Deserialize)]
+enum Message {
+    Join { rank: u32, slots: u32 },
+    Run { rank: u32, script: String },
+    Exited(u8),
+    Done,
+}
 
 /// The other ranks, with their number of devices.
 type Ranks = BTreeMap<u32, (u32, Mutex<Channel>)>;
@@ -99,7 +100,11 @@ pub fn launch_main(arguments: &[OsString]) -> ExitCode {
         let rank = rank.ok_or_else(|| io::Error::other("expected a host from $HOLDFAST_HOSTFILE, and a command"))?;
         let stream = TcpStream::connect((Ipv4Addr::LOCALHOST, variable(RELAY_VARIABLE)?))?;
         let script = words.collect::<Vec<_>>().join(" ");
-        Channel::open(stream, &variable::<String>(KEY_VARIABLE)?)?.run(rank, script)
+        run(
+            &mut Channel::open(stream, &variable::<String>(KEY_VARIABLE)?)?,
+            rank,
+            script,
+        )
     };
     exit(launch())
 }
@@ -107,12 +112,7 @@ pub fn launch_main(arguments: &[OsString]) -> ExitCode {
 fn run_follower(rank: u32) -> io::Result<u8> {
     let (key, slots): (String, u32) = (variable(KEY_VARIABLE)?, variable("HOLDFAST_LOCAL_DEVICES")?);
     let leader: (String, u16) = (variable("MASTER_ADDR")?, variable("MASTER_PORT")?);
-    let join = || Channel::open(TcpStream::connect(&leader)?, &key);
-    let tries = JOIN_TIMEOUT.as_millis() / RETRY_EVERY.as_millis();
-    let joined = (0..tries).find_map(|_| join().inspect_err(|_| std::thread::sleep(RETRY_EVERY)).ok());
-    let mut channel = joined
-        .map_or_else(join, Ok)
-        .map_err(|error| failed("cannot reach rank 0", &error))?;
+    let mut channel = Channel::join(&leader, &key).map_err(|error| failed("cannot reach rank 0", &error))?;
     channel.send(&Message::Join { rank, slots })?;
     outlive_sigterm(true)?;
     loop {
@@ -133,45 +133,23 @@ fn run_follower(rank: u32) -> io::Result<u8> {
     }
 }
 
-/// Calls `serve` in a thread of its own for each connection that knows the key, with its first message.
-fn accept(listener: TcpListener, key: String, serve: impl Fn(Message, Channel) + Clone + Send + 'static) {
-    std::thread::spawn(move || {
-        for stream in listener.incoming().map_while(Result::ok) {
-            let (key, serve) = (key.clone(), serve.clone());
-            let first = move || {
-                let mut channel = Channel::open(stream, &key)?;
-                channel.receive().map(|message| serve(message, channel))
-            };
-            drop(std::thread::Builder::new().spawn(first));
-        }
-    });
+fn gather(key: &str) -> io::Result<Ranks> {
+    let others = variable::<usize>("HOLDFAST_WORLD_SIZE")?.saturating_sub(1);
+    let port = if others == 0 { 0 } else { variable("MASTER_PORT")? };
+    let member = |(message, channel)| match message {
+        Message::Join { rank, slots } => Ok((rank, (slots, Mutex::new(channel)))),
+        _ => Err(io::ErrorKind::InvalidData.into()),
+    };
+    channel::gather(port, key, others)?.into_iter().map(member).collect()
 }
 
-fn gather(key: &str) -> io::Result<Ranks> {
-    let (others, mut ranks) = (
-        variable::<usize>("HOLDFAST_WORLD_SIZE")?.saturating_sub(1),
-        Ranks::new(),
-    );
-    if others == 0 {
-        return Ok(ranks);
+/// Has a script run, and returns its exit code.
+fn run(channel: &mut Channel, rank: u32, script: String) -> io::Result<u8> {
+    channel.send(&Message::Run { rank, script })?;
+    match channel.receive()? {
+        Message::Exited(code) => Ok(code),
+        _ => Err(io::ErrorKind::InvalidData.into()),
     }
-    let port: u16 = variable("MASTER_PORT")?;
-    let listener = TcpListener::bind((Ipv6Addr::UNSPECIFIED, port))
-        .or_else(|_| TcpListener::bind((Ipv4Addr::UNSPECIFIED, port)))?;
-    let (joined, joins) = mpsc::channel();
-    accept(listener.try_clone()?, key.to_owned(), move |message, channel| {
-        if let Message::Join { rank, slots } = message {
-            drop(joined.send((rank, (slots, Mutex::new(channel)))));
-        }
-    });
-    while ranks.len() < others {
-        let missing = |_| io::Error::other(format!("only {} of {others} other ranks have connected", ranks.len()));
-        let (rank, member) = joins.recv_timeout(JOIN_TIMEOUT).map_err(missing)?;
-        ranks.insert(rank, member);
-    }
-    // The workload may want MASTER_PORT for itself.
-    nix::sys::socket::shutdown(listener.as_raw_fd(), nix::sys::socket::Shutdown::Both)?;
-    Ok(ranks)
 }
 
 fn run_leader(command: &[OsString]) -> io::Result<u8> {
@@ -202,7 +180,7 @@ fn run_leader(command: &[OsString]) -> io::Result<u8> {
         if let Message::Run { rank, script } = message {
             let code = shared
                 .get(&rank)
-                .and_then(|(_, channel)| lock(channel).run(rank, script).ok());
+                .and_then(|(_, channel)| run(&mut lock(channel), rank, script).ok());
             drop(caller.send(&Message::Exited(code.unwrap_or(EXIT_NO_CONNECTION))));
         }
     });

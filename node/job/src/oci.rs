@@ -125,6 +125,8 @@ pub(crate) struct Plan {
     pub(crate) network: Network,
     /// For a gang on the host's network: the address at which the other ranks reach this one.
     pub(crate) gang_address: Option<std::net::IpAddr>,
+    /// If its ranks go by their nodes' names: each name, and the node's address.
+    pub(crate) node_names: Vec<(String, Option<std::net::IpAddr>)>,
     /// The lease's ID, which host names on a private network begin with.
     pub(crate) name: String,
     /// Uniquely identifies this attempt of the lease. The same on all its nodes.

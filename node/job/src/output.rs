@@ -2,6 +2,7 @@
 
 mod inherit;
 mod mirror;
+mod pattern;
 mod sync;
 
 use std::collections::BTreeMap;
@@ -25,6 +26,7 @@ use holdfast_proto::time::Span;
 use holdfast_proto::version;
 use holdfast_storage::machine::State;
 
+use self::pattern::Pattern;
 use crate::admission::Work;
 use crate::bucket::{Bucket, Dialect, Writer, key_name, summary};
 use crate::context::{JobContext, PUBLIC_DIR};
@@ -246,8 +248,12 @@ impl OutputSaver {
             return false;
         }
         let is_missing = |output: &&Output| {
-            self.walk(output, &mut |_, _| Err(io::ErrorKind::Interrupted.into()))
-                .is_ok()
+            let pattern = self.pattern(output);
+            let stop_at_match: &mut VisitRun<'_, '_> = &mut |entry, _| match &pattern {
+                Some(pattern) if !pattern.matches(&entry.path) => Ok(()),
+                _ => Err(io::ErrorKind::Interrupted.into()),
+            };
+            self.walk(output, stop_at_match).is_ok()
         };
         if let Some(output) = self.job.outputs.iter().filter(|_| self.rank == 0).find(is_missing) {
             let place = if self.is_gang { " on rank 0" } else { "" };
@@ -256,7 +262,8 @@ impl OutputSaver {
                 &format!("Warning: output {} does not exist{place}", output.path),
             );
         }
-        for output in self.job.outputs.iter().filter(|_| self.rank == 0) {
+        let is_checked = |output: &&Output| self.rank == 0 && self.pattern(output).is_none();
+        for output in self.job.outputs.iter().filter(is_checked) {
             let paths = files::output_paths(&self.context, self.run, &self.path_of(output)).unwrap_or_default();
             let mut first = None;
             // The first entry ends the walk.
@@ -289,11 +296,34 @@ impl OutputSaver {
         true
     }
 
-    fn path_of(&self, output: &Output) -> String {
+    fn located(&self, output: &Output, path: &str) -> String {
         match self.workspace_outputs.contains(&output.path) {
-            true => format!("{}/{}", oci::WORKSPACE, output.path),
-            false => output.path.clone(),
+            true => format!("{}/{path}", oci::WORKSPACE),
+            false => path.to_owned(),
         }
+    }
+
+    /// Returns an output's pattern, unless a file has that very name.
+    fn pattern(&self, output: &Output) -> Option<Pattern> {
+        let named = || files::output_paths(&self.context, self.run, &self.located(output, &output.path));
+        Pattern::of(&output.path).filter(|_| !named().is_ok_and(|paths| !paths.is_empty()))
+    }
+
+    /// Returns an output's path, or the directory in which its pattern selects.
+    fn root(&self, output: &Output) -> String {
+        self.pattern(output)
+            .map_or_else(|| output.path.clone(), |pattern| pattern.root)
+    }
+
+    fn path_of(&self, output: &Output) -> String {
+        self.located(output, &self.root(output))
+    }
+
+    fn base(&self, output: &Output) -> PathBuf {
+        relative_parts(&self.root(output))
+            .unwrap_or_default()
+            .into_iter()
+            .collect()
     }
 
     /// Visits an output with paths relative to the working directory. One that does not exist has no entries.
@@ -303,13 +333,22 @@ impl OutputSaver {
         files::locate(&self.context, self.run, &path)?;
         let paths = files::output_paths(&self.context, self.run, &path)?;
         let path = paths.first().unwrap_or(&path);
+        let pattern = self.pattern(output);
+        let is_selected = |entry: &crate::tree::Entry| {
+            pattern.as_ref().is_none_or(|pattern| {
+                pattern.matches(&entry.path) || (entry.kind == Kind::Directory && pattern.leads_through(&entry.path))
+            })
+        };
         match files::walk(
             &self.context,
             self.run,
             files::Layers::Written,
             path,
-            &base(output),
-            visit,
+            &self.base(output),
+            &mut |entry, file| match is_selected(&entry) {
+                true => visit(entry, file),
+                false => Ok(()),
+            },
         ) {
             Err(error) if error.kind() == io::ErrorKind::NotFound && paths.is_empty() => Ok(()),
             walked => walked,
@@ -376,6 +415,9 @@ impl OutputSaver {
         for output in outputs {
             exists |= self.store(output, &mut writer, &mut entries)?;
         }
+        // Patterns share directories, and may overlap.
+        let mut paths = std::collections::BTreeSet::new();
+        entries.retain(|entry| paths.insert(entry.path.clone()));
         let has_earlier = (context.state)()
             .checkpoints_of(self.run.lease)
             .is_some_and(|set| set.outputs.iter().any(|shard| shard.rank == self.rank));
@@ -455,10 +497,6 @@ impl OutputSaver {
     fn is_finishing(&self) -> bool {
         self.deadline_ms.get().is_some()
     }
-}
-
-fn base(output: &Output) -> PathBuf {
-    relative_parts(&output.path).unwrap_or_default().into_iter().collect()
 }
 
 /// Calls `OutputSaver::permit` before each read, because a sparse file can take arbitrarily long to read.

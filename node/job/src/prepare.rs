@@ -9,6 +9,7 @@ mod mounts;
 mod own_network;
 mod seed;
 mod shutdown;
+mod submit;
 mod template;
 
 use std::io;
@@ -27,6 +28,7 @@ use holdfast_proto::id::TenantId;
 use holdfast_proto::job::{Job, relative_parts};
 use holdfast_proto::lease::LeaseKind;
 use holdfast_proto::setting::RETRYING;
+use holdfast_proto::slurm::KEY_VARIABLE;
 use holdfast_storage::machine::State;
 
 use crate::bucket::Bucket;
@@ -35,7 +37,7 @@ use crate::devices::Devices;
 use crate::oci::{self, Plan};
 use crate::preparation::Preparation;
 use crate::scratch::{is_filled_by_others, quota, storage};
-use crate::secret::Values;
+use crate::secret::{self, Values};
 use crate::tool::NODE_FAULT;
 use crate::tree::Dir;
 use crate::{failed, fpga, image, lease_input, model, mpi, trial, upload, voter};
@@ -55,6 +57,8 @@ pub(crate) struct RunRequirements {
     is_containerized: bool,
     /// The lease has never run.
     is_first_start: bool,
+    /// It has a token, a secret environment or Slurm's agent.
+    has_own_secrets: bool,
     fields: Fields,
     devices: Arc<Devices>,
 }
@@ -70,7 +74,10 @@ impl RunRequirements {
         let host_requirements = state.needs_of(lease);
         let is_containerized = state.is_contained(host_requirements);
         let has_models = models(&lease.requested.workload).next().is_some();
+        let holder = state.lease_fields(state.holder_of_secrets(lease.id()));
+        let has_own_secrets = holder.token.is_some() || holder.sealed_environment.is_some() || fields.slurm.is_some();
         let is_needed = is_containerized
+            || has_own_secrets
             || fields.ports.is_some()
             || fields.own_network == Some(true)
             || has_models
@@ -85,6 +92,7 @@ impl RunRequirements {
             is_containerized,
             // A lease gets its expiry time when it first starts.
             is_first_start: lease.expires.is_none(),
+            has_own_secrets,
             fields: fields.clone(),
             devices,
         }))
@@ -222,14 +230,14 @@ impl RunRequirements {
             && self.fields.mounts.is_none()
             && self.fields.ports.is_none()
             && self.fields.lease_inputs.is_none()
-            && self.job == Job::default()
+            && !self.needs_secrets()
             && !has_models
         {
             return Ok(setup);
         }
-        let secrets = match self.job == Job::default() {
-            true => Values::new(),
-            false => voter::fetch_secrets(context, self.request.run.lease).map_err(io::Error::other)?,
+        let secrets = match self.needs_secrets() {
+            true => voter::fetch_secrets(context, self.request.run.lease).map_err(io::Error::other)?,
+            false => Values::new(),
         };
         // If the node's feature probe found no idmapped mounts, a sandbox needs a copy of the image with shifted UIDs.
         let uid_shift = self.id_map.filter(|_| !trial::has_idmapped_mounts(context));
@@ -243,11 +251,8 @@ impl RunRequirements {
         let volumes = self.mount(preparation, owner)?;
         if let Some(container) = &mut container {
             (container.idmapped, container.binds) = (uid_shift.is_none(), volumes);
-            let members = &self.request.work.members;
-            if members.len() > 1 && !container.network.is_private() {
-                container.gang_address =
-                    crate::network::own_addresses(&(context.state)(), context.node, members).next();
-            }
+            container.gang_address = self.gang_address(context, container);
+            self.plan_submission(context, container, &secrets)?;
         }
         if self.root_mount().is_none_or(|root| !root.writable) {
             self.populate_workspace(preparation, &secrets, owner)?;
@@ -275,11 +280,21 @@ impl RunRequirements {
         setup.wrapper.splice(..0, templates);
         self.set_home(&mut setup)?;
         self.add_shutdown(&mut setup)?;
+        self.add_submission(context, &mut setup, &secrets)?;
         if self.uses_tenants_cache() {
             setup.defaults.insert("XDG_CACHE_HOME".to_owned(), cache_path.clone());
         }
         setup.overrides.insert("HOLDFAST_CACHE_DIR".to_owned(), cache_path);
         self.write_secrets(secrets).map(|()| setup)
+    }
+
+    fn needs_secrets(&self) -> bool {
+        self.job != Job::default() || self.has_own_secrets
+    }
+
+    fn gang_address(&self, context: &JobContext, plan: &Plan) -> Option<std::net::IpAddr> {
+        let members = Some(&self.request.work.members).filter(|all| all.len() > 1 && !plan.network.is_private())?;
+        crate::network::own_addresses(&(context.state)(), context.node, members).next()
     }
 
     fn pull_image(
@@ -322,11 +337,13 @@ impl RunRequirements {
             .is_some_and(|lease| lease.failed_on.is_empty())
     }
 
-    fn write_secrets(&self, secrets: Values) -> io::Result<()> {
-        let exposed: Values = secrets
-            .into_iter()
-            .filter(|(name, _)| self.job.secrets.contains(name) || name == mpi::KEY_VARIABLE)
-            .collect();
+    fn write_secrets(&self, mut secrets: Values) -> io::Result<()> {
+        let environment = secrets.remove(secret::ENVIRONMENT_VARIABLE);
+        let mut exposed: Values = environment.map_or(Ok(Values::new()), |json| serde_json::from_str(&json))?;
+        let token = secrets.remove(secret::TOKEN_VARIABLE);
+        exposed.extend(token.map(|token| ("HOLDFAST_TOKEN".to_owned(), token)));
+        secrets.retain(|name, _| self.job.secrets.contains(name) || name == KEY_VARIABLE);
+        exposed.extend(secrets);
         record::write_atomic(&self.request.folder, SECRETS_FILE, &exposed)
     }
 

@@ -28,6 +28,10 @@ pub(crate) fn is_unknown_key(error: &JobError) -> bool {
     matches!(error, JobError::Invalid(why) if why.contains(UNKNOWN_KEY_WIRE_MARKER))
 }
 
+/// In a lease's decrypted values: its token, and its secret environment as JSON.
+pub(crate) const TOKEN_VARIABLE: &str = holdfast_proto::lease_token::TOKEN_NAME;
+pub(crate) const ENVIRONMENT_VARIABLE: &str = holdfast_proto::lease_token::ENVIRONMENT_NAME;
+
 pub(crate) type Values = BTreeMap<String, String>;
 
 struct Key {

@@ -72,6 +72,9 @@ impl Jobs {
         }
         scratch::open(&context)?;
         let context = server.0.get_or_init(|| Arc::new(context)).clone();
+        if let Err(error) = crate::api_socket::serve(&context) {
+            tracing::warn!(%error, "sandboxes cannot reach the API on a loopback address");
+        }
         let jobs = Self::new(context.clone(), host.subscribe());
         let (weak_context, report) = (Arc::downgrade(&context), host.clone());
         std::thread::Builder::new()

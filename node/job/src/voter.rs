@@ -17,6 +17,7 @@ use holdfast_proto::customer::member::split_secret;
 use holdfast_proto::frame;
 use holdfast_proto::id::{LeaseId, NodeId, TenantId};
 use holdfast_proto::node::NodeStatus;
+use holdfast_proto::slurm::KEY_VARIABLE;
 use holdfast_proto::volume::shared::SharedRoot;
 use holdfast_storage::machine::State;
 use serde::de::DeserializeOwned;
@@ -26,7 +27,6 @@ use serde_json::{Value, json};
 use crate::admission::Work;
 use crate::context::JobContext;
 use crate::download_cache::{self, Key};
-use crate::mpi::KEY_VARIABLE;
 use crate::registry::{self, Registry};
 use crate::scratch::storage;
 use crate::secret::{self, Keys, Owner, REGISTRY_AUTH, Values};
@@ -205,7 +205,10 @@ fn handle(context: &JobContext, from: NodeId, index: u64, request: Request) -> R
 fn open_for_lease(context: &JobContext, state: &State, from: NodeId, lease: LeaseId) -> Result<Values, JobError> {
     let not_placed = || JobError::Invalid(format!("{lease} is not placed on this node"));
     let live = state.leases.get(&lease).filter(|found| !found.status.is_ended());
-    let (found, job) = live.zip(state.job_of(lease)).ok_or_else(not_placed)?;
+    let (found, job) = (
+        live.ok_or_else(not_placed)?,
+        &state.job_of(lease).cloned().unwrap_or_default(),
+    );
     let tenant = &found.requested.tenant;
     let owner = Owner::new(state, tenant, state.owner_of(lease.index));
     if found.nodes().all(|node| node != from) {
@@ -214,8 +217,22 @@ fn open_for_lease(context: &JobContext, state: &State, from: NodeId, lease: Leas
         return open(context, state, tenant, &owner.credentials(state, login.as_slice()));
     }
     let mut values = open(context, state, tenant, &owner.needed(state, job)?)?;
-    if job.mpi {
+    if job.mpi || state.lease_fields(lease).slurm.is_some() {
         values.insert(KEY_VARIABLE.to_owned(), Keys::load(&context.data)?.of_gang(lease));
+    }
+    let holder = state.holder_of_secrets(lease);
+    let own = [
+        (
+            secret::ENVIRONMENT_VARIABLE,
+            state.lease_fields(holder).sealed_environment.as_deref(),
+        ),
+        (
+            secret::TOKEN_VARIABLE,
+            state.valid_token_of(holder).map(|token| &token.sealed),
+        ),
+    ];
+    for (name, sealed) in own.into_iter().filter_map(|(name, sealed)| Some((name, sealed?))) {
+        values.insert(name.to_owned(), Keys::load(&context.data)?.open(tenant, name, sealed)?);
     }
     Ok(values)
 }

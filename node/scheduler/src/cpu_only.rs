@@ -18,19 +18,19 @@ use crate::reason::Reason;
 
 /// The outcome of a search.
 pub(crate) struct Search {
-    pub(crate) found: Result<Allocation, Reason>,
+    pub(crate) found: Result<Vec<Allocation>, Reason>,
     /// How many nodes each constraint filters out, in the order applied.
     pub(crate) removed: Vec<(&'static str, u32)>,
 }
 
-/// Finds a node for a lease, allowing for the `planned` allocations that are still in flight.
+/// Finds the nodes for a lease, allowing for the `planned` allocations that are still in flight.
 pub(crate) fn place(
     state: &State,
     lease: &Lease,
     demand: &Demand<'_>,
     planned: &[&Allocation],
     now: Timestamp,
-) -> Result<Allocation, Reason> {
+) -> Result<Vec<Allocation>, Reason> {
     let (from, until) = (now, state.lasts_until(lease, now));
     search(state, &lease.requested.tenant, demand, planned, Window { from, until }).found
 }
@@ -43,6 +43,7 @@ pub(crate) fn search(
     window: Window,
 ) -> Search {
     let request = demand.request;
+    let each @ (cpu_milli, memory_mib) = request.on_each(demand.fields.nodes);
     let left = |node: &Node| {
         let mut left = state.cpu_left(node, tenant, demand.lease, window);
         for allocation in planned.iter().filter(|allocation| allocation.node == node.spec.node) {
@@ -60,9 +61,7 @@ pub(crate) fn search(
             has_all(state.labels_of(node.spec.node), demand.labels)
         }),
         ("are unreachable, cordoned or starting", &Node::is_schedulable),
-        ("have too little CPU or memory to spare", &|node| {
-            left(node).holds(request)
-        }),
+        ("have too little CPU or memory to spare", &|node| left(node).holds(each)),
         ("cannot run its sandbox, image or volumes", &|node| {
             !demand.unfit.contains_key(&node.spec.node)
         }),
@@ -76,7 +75,7 @@ pub(crate) fn search(
     let closeness = closeness(demand);
     // Prefer, in order: no launch failures or full disk, the tenant's zones, data locality, a non-voter, a node without
     // GPUs, the most free memory.
-    let best = nodes.into_iter().min_by_key(|node| {
+    nodes.sort_by_cached_key(|node| {
         let id = node.spec.node;
         (
             demand.failed_on.contains(&id) || state.fails_launches(id) || state.is_disk_full(id),
@@ -87,24 +86,27 @@ pub(crate) fn search(
             Reverse(left(node).memory_mib),
         )
     });
-    let found = best.map(|node| Allocation {
+    let allocation = |(rank, node): (u32, &&Node)| Allocation {
         node: node.spec.node,
-        rank: 0,
+        rank,
         devices: Vec::new(),
-        cpu_milli: request.cpu_milli_per_device,
-        memory_mib: request.memory_mib_per_device,
-    });
+        cpu_milli,
+        memory_mib,
+    };
+    let best = nodes.get(..demand.fields.nodes.unwrap_or(1) as usize);
+    let found = best.map(|best| (0..).zip(best).map(allocation).collect());
     let found = found.ok_or_else(|| diagnose(demand, &rejected));
     Search { found, removed }
 }
 
 /// Explains why no node was found. `unfit` are the nodes that have room but cannot run the lease.
 fn diagnose(demand: &Demand<'_>, unfit: &[&Node]) -> Reason {
-    let (cpu_milli, memory_mib) = (
-        demand.request.cpu_milli_per_device,
-        demand.request.memory_mib_per_device,
-    );
-    let busy = || format!("no available node can spare {cpu_milli}m CPU and {memory_mib} MiB for a lease without GPUs");
+    let (cpu_milli, memory_mib) = demand.request.on_each(demand.fields.nodes);
+    let nodes = match demand.fields.nodes {
+        Some(nodes @ 2..) => format!("fewer than {nodes} available nodes"),
+        _ => "no available node".to_owned(),
+    };
+    let busy = || format!("{nodes} can spare {cpu_milli}m CPU and {memory_mib} MiB for a lease without GPUs");
     let first = unfit.first().and_then(|node| demand.unfit.get(&node.spec.node));
     Reason::Unfit {
         first: first.cloned().unwrap_or_else(busy),

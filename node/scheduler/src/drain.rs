@@ -92,7 +92,7 @@ impl Drains {
                         self.checked_ms = Some(now_ms);
                         let (demand, planned) = (request::of(state, lease), Vec::from_iter(&cpu_allocations));
                         let found = cpu_only::place(state, lease, &demand, &planned, stamp);
-                        found.map(|found| cpu_allocations.push(found)).is_ok()
+                        found.map(|found| cpu_allocations.extend(found)).is_ok()
                     }
                     EvictionTiming::WhenPlaced if check_due => {
                         self.checked_ms = Some(now_ms);

@@ -161,7 +161,7 @@ fn explain_cpu_only(
     let search = cpu_only::search(state, tenant, demand, &[], Window { from, until });
     let found = blocker.map_or(search.found, Err);
     Explanation {
-        allocations: found.iter().cloned().collect(),
+        allocations: found.clone().unwrap_or_default(),
         earliest: found.is_ok().then_some(from),
         reason: found.err(),
         nodes: count(state.present_nodes()),

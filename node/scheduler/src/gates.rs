@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, VecDeque};
 use holdfast_proto::command::Command;
 use holdfast_proto::gate::GateAction;
 use holdfast_proto::id::LeaseId;
+use holdfast_proto::time::{Span, Timestamp};
 use holdfast_storage::machine::State;
 use holdfast_storage::machine::gate::{Gate, Room, Step, Wait};
 use holdfast_storage::machine::state::Lease;
@@ -25,16 +26,27 @@ pub(crate) struct Gates {
     in_flight: BTreeMap<Key, (Command, u64)>,
     /// The applied index at the last step.
     last_index: u64,
+    /// The earliest time for which a gate waits.
+    next_begin: Option<Timestamp>,
 }
 
 impl Gates {
-    pub(crate) fn step(&mut self, now_ms: u64, state: &State) -> Vec<Command> {
+    pub(crate) fn step(&mut self, now_ms: u64, stamp: Timestamp, state: &State) -> Vec<Command> {
+        // Gates read the time of the last entry, which an idle cluster does not advance. It is proposed again if lost.
+        if let Some(begin) = self.next_begin.as_mut().filter(|begin| **begin <= stamp) {
+            *begin = stamp.plus(Span(REPROPOSE_MS));
+            return vec![Command::KeepTime];
+        }
         let is_unchanged = std::mem::replace(&mut self.last_index, state.applied.index) == state.applied.index;
         if is_unchanged && self.in_flight.values().all(|(_, at)| now_ms < at + REPROPOSE_MS) {
             return Vec::new();
         }
         let (before, mut commands) = (std::mem::take(&mut self.in_flight), Vec::new());
         let mut gates = Vec::from_iter(state.gates());
+        let begins = gates
+            .iter()
+            .filter_map(|(lease, _)| state.lease_fields(lease.id()).begin);
+        self.next_begin = begins.filter(|begin| *begin > state.applied.stamp).min();
         for tenant_gates in gates.chunk_by_mut(|(one, _), (next, _)| one.requested.tenant == next.requested.tenant) {
             tenant_gates.sort_by_key(|(_, gate)| gate.turn);
             for (key, command) in plan(state, tenant_gates) {
@@ -142,6 +154,7 @@ fn describe(state: &State, lease: &Lease, gate: &Gate, wait: &Wait) -> Option<St
                 if *must_succeed { "succeeded" } else { "ended" }
             )
         }
+        Wait::Begin(begin) => format!("it may not start before {begin}"),
         Wait::Volume(name) => format!("volume {name} is being written or saved"),
         Wait::Account(cause) => cause.to_string(),
         Wait::Reservation => "its reservation has not started".to_owned(),

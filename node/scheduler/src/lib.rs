@@ -189,7 +189,7 @@ impl Scheduler {
         commands.extend(self.retention.step(now_ms, stamp, state));
         commands.extend(self.holds.step(now_ms, state));
         commands.extend(self.services.step(now_ms, stamp, state));
-        commands.extend(self.gates.step(now_ms, state));
+        commands.extend(self.gates.step(now_ms, stamp, state));
         let holds = self.backfill.values().filter_map(|(_, hold)| hold.as_ref());
         commands.extend(self.rebalancer.step(now_ms, stamp, state, holds));
         commands.extend(self.fleet.step(now_ms, stamp, state));
@@ -353,8 +353,14 @@ impl Scheduler {
         pass: &mut Pass,
         state: &State,
         lease: &Lease,
-        allocations: Vec<Allocation>,
+        mut allocations: Vec<Allocation>,
     ) -> Command {
+        if state.lease_fields(lease.id()).slurm.is_some() {
+            // Scripts take the first name of a sorted node list for the node that they run on.
+            let name = |node| state.nodes.get(&node).map(|node| node.spec.label.as_str());
+            allocations.sort_by_key(|part| name(part.node).map(|name| (name.len(), name)));
+            (0..).zip(&mut allocations).for_each(|(rank, part)| part.rank = rank);
+        }
         pass.grant(state, lease, &allocations);
         let (lease, epoch) = (lease.id(), lease.epoch.next());
         let proposal = Proposal {
@@ -381,7 +387,7 @@ impl Scheduler {
             let planned: Vec<_> = in_flight.filter(|part| part.devices.is_empty()).collect();
             return request::ready(state, &mut pass.limits, lease, stamp)
                 .and_then(|demand| cpu_only::place(state, lease, &demand, &planned, stamp))
-                .map_or_else(Outcome::Waits, |found| Outcome::Placed(vec![found]));
+                .map_or_else(Outcome::Waits, Outcome::Placed);
         }
         if let Some(claimed) = state.claim_of(lease.id()) {
             return match state.reservations.get(&claimed) {

@@ -24,6 +24,9 @@ pub struct RunTime {
     /// How much of `alive` followed a SIGTERM that the node sent by itself, because the lease's time or funds ran out.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stopping: Option<Span>,
+    /// The most memory that it used, without the page cache. Only the report of an exit has it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub peak_memory_mib: Option<u32>,
 }
 
 impl RunTime {
@@ -35,6 +38,7 @@ impl RunTime {
             frozen,
             exited_ago: None,
             stopping: None,
+            peak_memory_mib: None,
         }
     }
 

@@ -176,6 +176,27 @@ impl State {
             .filter(|task| task.has_succeeded() || task.lease >= array.run())
     }
 
+    /// Returns the results of the tasks of an ended array that have not succeeded. One without a record was cancelled.
+    pub fn unsuccessful_tasks<'a>(&'a self, array: &'a Array) -> impl Iterator<Item = Task> {
+        let cancelled = |index| Task {
+            index,
+            lease: array.run(),
+            end_reason: Some(EndReason::Released),
+            exit_code: None,
+            charged_micros: 0,
+            has_outputs: false,
+        };
+        let all = array.spec().indexes_from(0);
+        all.map(move |index| self.task(array, index).copied().unwrap_or_else(|| cancelled(index)))
+            .filter(|task| !task.has_succeeded())
+    }
+
+    /// Returns the lease whose fields have a lease's secret environment and token: for a task, its run.
+    #[must_use]
+    pub fn holder_of_secrets(&self, lease: LeaseId) -> LeaseId {
+        self.enclosing_array(lease).map_or(lease, Array::run)
+    }
+
     /// Returns the last ended lease of each task that has one, in index order. These leases hold the array's outputs.
     #[must_use]
     pub fn ended_tasks(&self, array: &Array) -> Vec<&Task> {

@@ -3,6 +3,7 @@
 //! The stored expiry stays as it is meanwhile, so that nodes still stop whatever they run. It moves when the job resumes.
 
 use holdfast_proto::lease::{LeaseKind, LeaseStatus, Plan};
+use holdfast_proto::restart::Restart;
 use holdfast_proto::time::{Span, Timestamp};
 use holdfast_proto::version::RELEASE_0_4;
 
@@ -10,9 +11,23 @@ use super::state::{Lease, Member, State};
 
 #[doc(hidden)]
 impl State {
-    /// Returns the rest of a requeued job's duration, while its clock is stopped.
+    /// Returns for how long a requeued job runs once it is placed again, while its clock is stopped.
     #[must_use]
     pub fn time_left_in_queue(&self, lease: &Lease) -> Option<Span> {
+        let left = self.unused_time(lease)?;
+        match self.lease_fields(lease.id()).restart {
+            Some(Restart::Anew) if Some(lease.since) < lease.expires => Some(lease.duration),
+            _ => Some(left).filter(|left| *left > Span(0)),
+        }
+    }
+
+    /// Whether a job has started, and may not start again.
+    pub(super) fn has_had_only_start(&self, lease: &Lease) -> bool {
+        lease.expires.is_some() && self.lease_fields(lease.id()).restart == Some(Restart::Never)
+    }
+
+    /// Returns the rest of a requeued job's duration, while its clock is stopped.
+    pub(super) fn unused_time(&self, lease: &Lease) -> Option<Span> {
         let (expires, placement) = lease.expires.zip(lease.placement.as_ref())?;
         let is_queued_job = lease.status == LeaseStatus::Migrating
             && lease.requested.kind == LeaseKind::Job
@@ -31,7 +46,7 @@ impl State {
             Span(0)
         });
         let billed_until = lease.meter.lines.last().map_or(stopped, |line| line.until);
-        Some(expires.since(stopped.max(billed_until))).filter(|left| *left > Span(0))
+        Some(expires.since(stopped.max(billed_until)))
     }
 
     /// Whether nothing is due at a lease's stored expiry: its clock is stopped, and it has abandoned its placement.

@@ -14,6 +14,7 @@ use holdfast_proto::limits::DEVICE_MILLI;
 use holdfast_proto::node::NodeRole;
 use holdfast_proto::rejection::Rejection;
 use holdfast_proto::reservation::Window;
+use holdfast_proto::version::RELEASE_0_4;
 
 use super::state::{Node, State};
 use super::view::FreeResources;
@@ -38,7 +39,12 @@ fn size(cpu_milli: u32, memory_mib: u32) -> String {
 }
 
 /// Returns the name of the first GPU-only option that a request sets.
-fn gpu_option(request: &ResourceRequest, conditions: &[Condition], fields: &Fields) -> Option<&'static str> {
+fn gpu_option(
+    level: u32,
+    request: &ResourceRequest,
+    conditions: &[Condition],
+    fields: &Fields,
+) -> Option<&'static str> {
     let prefers_models = condition::preferred(conditions).is_some_and(|prefer| !prefer.models.is_empty());
     let options = [
         (request.devices_max > 0, "a maximum GPU count"),
@@ -46,7 +52,8 @@ fn gpu_option(request: &ResourceRequest, conditions: &[Condition], fields: &Fiel
         (condition::milli(conditions) != DEVICE_MILLI, "a GPU fraction"),
         (condition::only(conditions).is_some(), "a constraint on GPUs"),
         (condition::claimed(conditions).is_some(), "a reservation"),
-        (fields.nodes.is_some(), "a node count"),
+        (fields.nodes.is_some() && level < RELEASE_0_4, "a node count"),
+        (fields.nodes.is_some() && fields.within.is_some(), "a network level"),
         (fields.rdma == Some(true), "RDMA"),
         (fields.stall_ms.is_some(), "a stall timeout"),
     ];
@@ -54,11 +61,11 @@ fn gpu_option(request: &ResourceRequest, conditions: &[Condition], fields: &Fiel
 }
 
 impl FreeResources {
-    /// Whether these resources are enough for a CPU-only request.
+    /// Whether these resources are enough for one rank of a CPU-only request.
     #[doc(hidden)]
     #[must_use]
-    pub fn holds(self, request: &ResourceRequest) -> bool {
-        self.cpu_milli >= request.cpu_milli_per_device && self.memory_mib >= request.memory_mib_per_device
+    pub fn holds(self, (cpu_milli, memory_mib): (u32, u32)) -> bool {
+        self.cpu_milli >= cpu_milli && self.memory_mib >= memory_mib
     }
 }
 
@@ -99,6 +106,13 @@ impl State {
             memory_mib: pool.memory_mib.max(POOL_MIN.1) / 2,
         };
         self.sandbox_uid(tenant).map_or(pool, |_| pool.min(half))
+    }
+
+    /// Returns the most that a tenant's CPU-only leases may hold of an idle node.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn cpu_capacity(&self, node: &Node, tenant: &TenantId) -> Option<FreeResources> {
+        Some(self.cpu_allowance(self.cpu_pool(node, tenant)?, tenant))
     }
 
     /// Whether a request may write a volume while over the storage quota, in order to delete files. CPU-only requests
@@ -146,7 +160,7 @@ impl State {
         for other in self.leases_on(id).iter().filter_map(|other| self.leases.get(other)) {
             let request = &other.requested.request;
             if request.is_cpu_only() && other.requested.tenant == *tenant && other.id() != lease {
-                allowed.subtract((request.cpu_milli_per_device, request.memory_mib_per_device));
+                allowed.subtract(request.on_each(self.lease_fields(other.id()).nodes));
             }
         }
         left.min(allowed)
@@ -164,7 +178,7 @@ impl State {
         plan: Plan,
         fields: &Fields,
     ) -> Result<u64, Rejection> {
-        if let Some(option) = gpu_option(request, conditions, fields) {
+        if let Some(option) = gpu_option(self.cluster.level, request, conditions, fields) {
             return Err(out_of_range(option, "set", "absent for a lease without GPUs"));
         }
         if plan != Plan::OnDemand {
@@ -177,7 +191,12 @@ impl State {
         }
         let price = self.cpu_price(self.cluster.tariff, request);
         let price = price.ok_or_else(|| needs_gpus("the tariff has no [cpu] prices"))?;
-        let (cpu_milli, memory_mib) = (request.cpu_milli_per_device, request.memory_mib_per_device);
+        let (nodes, each @ (cpu_milli, memory_mib)) = (fields.nodes.unwrap_or(1), request.on_each(fields.nodes));
+        let totals = (request.cpu_milli_per_device, request.memory_mib_per_device);
+        if (cpu_milli * nodes, memory_mib * nodes) != totals || (request.single_node && nodes > 1) {
+            let allowed = "one that divides the CPU and the memory evenly, without single_node";
+            return Err(out_of_range("the node count", &nodes.to_string(), allowed));
+        }
         let wrong_size =
             |allowed: String| out_of_range("the size without GPUs", &size(cpu_milli, memory_mib), &allowed);
         if cpu_milli < REQUEST_MIN.0 || memory_mib < REQUEST_MIN.1 {
@@ -187,9 +206,19 @@ impl State {
             .present_nodes()
             .filter(|node| request.zones.is_empty() || request.zones.contains(&node.spec.zone))
             .filter(|node| has_all(self.labels_of(node.spec.node), condition::labels(conditions)))
-            .filter_map(|node| Some(self.cpu_allowance(self.cpu_pool(node, tenant)?, tenant)));
-        match pools.max_by_key(|pool| (pool.holds(request), pool.memory_mib, pool.cpu_milli)) {
-            Some(pool) if pool.holds(request) => Ok(price),
+            .filter_map(|node| self.cpu_capacity(node, tenant));
+        let pools = Vec::from_iter(pools);
+        let fitting = pools.iter().filter(|pool| pool.holds(each)).count();
+        match pools.into_iter().max_by_key(|pool| (pool.memory_mib, pool.cpu_milli)) {
+            _ if fitting >= nodes as usize => Ok(price),
+            _ if fitting > 0 => Err(out_of_range(
+                "the node count",
+                &nodes.to_string(),
+                &format!(
+                    "at most {fitting}, the matching nodes that can spare {}",
+                    size(cpu_milli, memory_mib)
+                ),
+            )),
             Some(pool) => Err(wrong_size(format!(
                 "at most {}, which the largest matching node can spare",
                 size(pool.cpu_milli, pool.memory_mib)

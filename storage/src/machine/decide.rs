@@ -31,6 +31,7 @@ mod guarantee;
 mod imex;
 mod job;
 mod lease;
+mod lease_token;
 mod link;
 mod mail;
 mod maintenance;
@@ -50,6 +51,7 @@ mod runtime;
 mod service;
 mod settle;
 mod sign_up;
+mod slurm;
 mod ssh;
 mod stall;
 mod subscription;
@@ -68,6 +70,7 @@ use holdfast_proto::fields::Fields;
 use holdfast_proto::rejection::Rejection;
 use holdfast_proto::setting::Setting;
 
+pub use self::fields::LEASE_FIELDS;
 use super::draft::Draft;
 
 /// Decides one command.
@@ -80,6 +83,7 @@ pub(super) fn decide(draft: &mut Draft, envelope: &Envelope) -> Result<(), Rejec
     fields::store(draft, command, fields);
     owner::store(draft, &envelope.principal, command);
     volume::interruption::follow(draft, command);
+    lease_token::follow(draft, command);
     guarantee::follow(draft);
     billing::write_off_rounding(draft);
     auto_top_up::stop_after_payouts(draft);
@@ -165,6 +169,7 @@ fn route_setting(draft: &mut Draft, envelope: &Envelope, setting: &Setting) -> R
         Setting::Reports(gang, reports) => attempt::decide_batch(draft, *gang, reports),
         Setting::NodeLease(action) => node_lease::decide(draft, *action),
         Setting::Demote { node, accept_data_loss } => removal::demote(draft, *node, *accept_data_loss),
+        Setting::Partition(name, models) => slurm::set_partition(draft, name, models.as_deref()),
         Setting::Fleet(action) => fleet::decide(draft, action),
         Setting::Volume(name, action) => volume::decide(draft, project, name, action),
         _ => job::set(draft, principal, setting),

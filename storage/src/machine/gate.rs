@@ -16,7 +16,7 @@ use holdfast_proto::id::{Cursor, LeaseId, Name, TenantId};
 use holdfast_proto::lease::{EndReason, Plan};
 use holdfast_proto::node::NodeStatus;
 use holdfast_proto::tariff::amount_micros;
-use holdfast_proto::time::Span;
+use holdfast_proto::time::{Span, Timestamp};
 use holdfast_proto::volume::WorkingCopy;
 
 pub use self::room::Room;
@@ -88,6 +88,8 @@ pub enum Step {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Wait {
     Dependency,
+    /// It may not start before this time.
+    Begin(Timestamp),
     /// Another lease writes this volume, or its last changes are not saved yet.
     Volume(Name),
     /// The tenant's account blocks placement, so queuing the lease would only take quota from others.
@@ -163,6 +165,9 @@ impl State {
         };
         if !matches!(step, Step::Admit | Step::Spawn(_)) {
             return Some(step);
+        }
+        if let Some(begin) = (self.lease_fields(lease.id()).begin).filter(|begin| self.applied.stamp < *begin) {
+            return Some(Step::Wait(Wait::Begin(begin)));
         }
         let reserved = self.claim_of(lease.id()).and_then(|id| self.reservations.get(&id));
         // Wait until cluster time (`applied.stamp`) reaches the start of the reservation (`made`).

@@ -56,6 +56,8 @@ pub enum Unfit {
     NoInfiniband,
     /// Another node has changes to this volume that no snapshot has.
     Unsaved(VolumeName),
+    /// The request names other nodes, or excludes it.
+    Excluded,
 }
 
 impl fmt::Display for Unfit {
@@ -80,6 +82,7 @@ impl fmt::Display for Unfit {
                 "has no InfiniBand, which a sandbox needs for RDMA on part of a node"
             ),
             Self::Unsaved(volume) => write!(out, "lacks the unsaved changes of {volume}"),
+            Self::Excluded => write!(out, "is ruled out by --nodelist or --exclude"),
             Self::Uncached => write!(out, "lacks the image, whose registry is unreachable"),
         }
     }
@@ -181,6 +184,11 @@ impl State {
     /// Returns why a node cannot run a lease, if it cannot.
     #[must_use]
     pub fn unfit(&self, node: NodeId, needs: HostNeeds<'_>) -> Option<Unfit> {
+        if let Some((job, found)) = needs.fields.slurm.as_ref().zip(self.nodes.get(&node))
+            && !job.accepts(&found.spec.label)
+        {
+            return Some(Unfit::Excluded);
+        }
         if let Some(volume) = self.unsaved_elsewhere(node, needs.tenant, needs.fields) {
             return Some(Unfit::Unsaved(volume.clone()));
         }
@@ -205,7 +213,7 @@ impl State {
             return Some(Unfit::Sandbox(why.clone()));
         }
         let (request, fields) = (needs.request, needs.fields);
-        let may_span = request.devices_max > 1 && !request.single_node && fields.nodes != Some(1);
+        let may_span = fields.may_span(request);
         if let Some(why) = &host.network_problem
             && (may_span || fields.rdma == Some(true))
             && self.sandbox_uid(needs.tenant).is_some()
@@ -263,7 +271,7 @@ impl State {
     /// Returns the nodes that cannot run a lease, in ID order.
     #[must_use]
     pub fn unfit_nodes(&self, needs: HostNeeds<'_>) -> Vec<(NodeId, Unfit)> {
-        if !self.is_contained(needs) && needs.fields.mounts.is_none() {
+        if !self.is_contained(needs) && needs.fields.mounts.is_none() && needs.fields.slurm.is_none() {
             return Vec::new();
         }
         let nodes = self.present_nodes().map(|node| node.spec.node);

@@ -3,7 +3,8 @@
 //! A person is a signed-in user. A session token is the one issued at sign-in: it has a person and no parent token.
 
 use holdfast_proto::fields::Entity;
-use holdfast_proto::id::TokenId;
+use holdfast_proto::id::{LeaseId, TokenId};
+use holdfast_proto::lease_token::LeaseToken;
 use holdfast_proto::setting::PERSONAL_TOKEN_LIFE_MAX;
 use holdfast_proto::tenant::Role;
 use holdfast_proto::time::Timestamp;
@@ -21,6 +22,31 @@ impl State {
     #[must_use]
     pub fn parent_of(&self, token: TokenId) -> Option<TokenId> {
         self.fields_of(&Entity::Token(token)).parent
+    }
+
+    /// Returns the lease whose workload holds a token.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn lease_of_token(&self, token: TokenId) -> Option<LeaseId> {
+        self.fields_of(&Entity::Token(token)).token_of
+    }
+
+    /// Returns the token of a lease or an array's run, unless it was revoked or never issued.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn valid_token_of(&self, lease: LeaseId) -> Option<&LeaseToken> {
+        let token = self.lease_fields(lease).token.as_deref()?;
+        let access = self.access_tokens.get(&token.id)?;
+        (!access.revoked && self.lease_of_token(token.id) == Some(lease)).then_some(token)
+    }
+
+    /// Removes the token of a lease that leaves the state.
+    pub(super) fn forget_token_of(&mut self, lease: LeaseId) {
+        let token = self.lease_fields(lease).token.as_ref().map(|token| token.id);
+        if let Some(token) = token.filter(|token| self.lease_of_token(*token) == Some(lease)) {
+            self.access_tokens.remove(&token);
+            self.fields.remove(&Entity::Token(token));
+        }
     }
 
     pub(super) fn children_of(&self, token: TokenId) -> impl Iterator<Item = &Access> {

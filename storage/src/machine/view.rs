@@ -31,7 +31,9 @@ pub struct FreeResources {
 
 impl FreeResources {
     /// Returns the node's full capacity, which is zero until it has reported its inventory.
-    pub(super) fn capacity_of(node: &Node) -> Self {
+    #[doc(hidden)]
+    #[must_use]
+    pub fn capacity_of(node: &Node) -> Self {
         let inventory = node.inventory.as_ref();
         Self {
             cpu_milli: inventory.map_or(0, |inventory| inventory.cpu_milli),

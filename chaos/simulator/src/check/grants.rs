@@ -22,8 +22,8 @@ struct LeaseDemand {
     devices: u64,
     /// The exact number of nodes, if one was requested.
     nodes: Option<u32>,
-    /// The node of a placed CPU-only lease.
-    cpu_only_node: Option<NodeId>,
+    /// The CPU that a placed CPU-only lease holds on each node.
+    cpu_only: BTreeMap<NodeId, u32>,
 }
 
 /// The `grants` checker.
@@ -54,7 +54,7 @@ impl Grants {
             request: request.clone(),
             devices: 0,
             nodes: None,
-            cpu_only_node: None,
+            cpu_only: BTreeMap::new(),
         };
         self.leases.insert(lease, demand);
         match self.gated.remove(&lease) {
@@ -116,34 +116,43 @@ impl Grants {
         }
     }
 
-    /// A CPU-only lease gets exactly its request, on one node. Together, such leases may use 1/8 of a node's CPU.
+    /// A CPU-only lease gets exactly its request, in equal parts on its nodes. Together, such leases may use 1/8 of a node's CPU.
     fn placed_without_gpus(&mut self, lease: LeaseId, allocations: &[Allocation]) -> Result<(), String> {
-        let (Some(demand), [allocation]) = (self.leases.get_mut(&lease), allocations) else {
-            return Err(format!("CPU-only {lease} was placed on {} nodes", allocations.len()));
+        let count = allocations.len() as u32;
+        let Some(demand) = self
+            .leases
+            .get_mut(&lease)
+            .filter(|demand| demand.nodes.unwrap_or(1) == count)
+        else {
+            return Err(format!("CPU-only {lease} was placed on {count} nodes"));
         };
         let size = (
             demand.request.cpu_milli_per_device,
             demand.request.memory_mib_per_device,
         );
-        if !allocation.devices.is_empty() || (allocation.cpu_milli, allocation.memory_mib) != size {
-            return Err(format!("CPU-only {lease} requested {size:?}, but got {allocation:?}"));
+        demand
+            .cpu_only
+            .extend(allocations.iter().map(|part| (part.node, part.cpu_milli)));
+        for allocation in allocations {
+            if !allocation.devices.is_empty() || (allocation.cpu_milli * count, allocation.memory_mib * count) != size {
+                return Err(format!("CPU-only {lease} requested {size:?}, but got {allocation:?}"));
+            }
+            let held: u32 = self
+                .leases
+                .values()
+                .filter_map(|demand| demand.cpu_only.get(&allocation.node))
+                .sum();
+            if let Some(capacity) = self
+                .cpu_milli
+                .get(&allocation.node)
+                .filter(|capacity| held > **capacity / 8)
+            {
+                return Err(format!(
+                    "with {lease}, leases without GPUs hold {held} of {capacity} millicores"
+                ));
+            }
         }
-        demand.cpu_only_node = Some(allocation.node);
-        let here = self
-            .leases
-            .values()
-            .filter(|demand| demand.cpu_only_node == Some(allocation.node));
-        let held: u32 = here.map(|demand| demand.request.cpu_milli_per_device).sum();
-        match self
-            .cpu_milli
-            .get(&allocation.node)
-            .filter(|capacity| held > **capacity / 8)
-        {
-            Some(capacity) => Err(format!(
-                "with {lease}, leases without GPUs hold {held} of {capacity} millicores"
-            )),
-            None => Ok(()),
-        }
+        Ok(())
     }
 
     fn replay(&mut self, record: &EventRecord) -> Result<(), String> {
@@ -158,7 +167,7 @@ impl Grants {
             Event::InventoryReported { node, inventory } => drop(self.cpu_milli.insert(*node, inventory.cpu_milli)),
             Event::AllocationEnded { lease, node, .. } => {
                 if let Some(demand) = self.leases.get_mut(lease) {
-                    demand.cpu_only_node.take_if(|on| on == node);
+                    demand.cpu_only.remove(node);
                 }
             }
             Event::FieldsSet(set) if let Some((lease, GateChange::Admitted)) = set.lease().zip(set.fields.gate) => {

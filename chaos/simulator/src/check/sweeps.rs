@@ -1,5 +1,6 @@
 //! Checks that a job array runs each task once, within its concurrency limit and cost cap, and costs the sum of its
-//! tasks. Also checks that leases wait for their dependencies.
+//! tasks. Also checks that leases wait for their dependencies and their time, that a job which may not restart starts once, and
+//! that no lease's token outlives it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,8 +9,10 @@ use holdfast_proto::array::{ArrayProgress, ArraySpec, TaskId};
 use holdfast_proto::event::Event;
 use holdfast_proto::fields::Fields;
 use holdfast_proto::gate::{GateChange, GateFailure};
-use holdfast_proto::id::{LeaseId, NodeId};
+use holdfast_proto::id::{LeaseId, NodeId, TokenId};
 use holdfast_proto::lease::EndReason;
+use holdfast_proto::restart::Restart;
+use holdfast_proto::time::Timestamp;
 
 use super::{Checker, Observation};
 
@@ -26,8 +29,12 @@ struct Lease {
     charged_micros: u64,
     /// It is waiting for admission. An array's own lease stays gated, because only its tasks run.
     is_gated: bool,
-    /// Its dependencies, and whether each must succeed.
-    dependencies: Vec<(LeaseId, bool)>,
+    /// Its dependencies, and whether each must succeed or must not.
+    dependencies: Vec<(LeaseId, Option<bool>)>,
+    begin: Timestamp,
+    /// How many more times it may start, if that is limited.
+    starts_left: Option<u32>,
+    token: Option<TokenId>,
     /// The array run that this task belongs to.
     run: Option<LeaseId>,
     has_executed: bool,
@@ -44,6 +51,9 @@ struct Run {
     /// Each task's lease, by task index. A task that was released early has no lease.
     tasks: BTreeMap<u32, Option<LeaseId>>,
     result: Option<ArrayProgress>,
+    /// The tasks that a rerun leaves out.
+    spared: BTreeSet<u32>,
+    is_narrowed: bool,
 }
 
 impl Run {
@@ -60,6 +70,7 @@ pub(crate) struct Sweeps {
     executing: BTreeSet<(NodeId, RunKey)>,
     /// Suspended VMs, whose processes can outlive their leases.
     suspended: BTreeSet<NodeId>,
+    now: Timestamp,
 }
 
 impl Sweeps {
@@ -92,14 +103,33 @@ impl Sweeps {
     }
 
     fn gate(&mut self, id: LeaseId, fields: &Fields) {
-        let strict = fields.after.iter().flatten().map(|id| (self.latest(*id), true));
-        let any = fields.after_any.iter().flatten().map(|id| (self.latest(*id), false));
+        let strict = fields.after.iter().flatten().map(|id| (self.latest(*id), Some(true)));
+        let must_fail = |id| fields.after_failure.iter().flatten().any(|other| other == id);
+        let any = fields
+            .after_any
+            .iter()
+            .flatten()
+            .map(|id| (self.latest(*id), must_fail(id).then_some(false)));
         let dependencies = Vec::from_iter(strict.chain(any));
         let lease = self.lease(id);
         (lease.is_gated, lease.dependencies) = (true, dependencies);
+        lease.begin = fields.begin.unwrap_or_default();
         if let Some(spec) = fields.array.as_deref() {
             let before = fields.rerun.and_then(|id| self.runs.get(&id));
+            let history = before.map(|run| self.history(run.array)).unwrap_or_default();
+            let is_spared = |index: &u32| {
+                let last = history
+                    .iter()
+                    .rfind(|(other, _)| other == index)
+                    .and_then(|(_, task)| task.end);
+                fields.rerun_tasks.as_ref().is_some_and(|tasks| {
+                    tasks.indexes.as_ref().is_some_and(|chosen| !chosen.contains(*index))
+                        || (tasks.failed && last.is_none_or(|end| end == EndReason::Released))
+                })
+            };
             let run = Run {
+                spared: spec.indexes_from(0).filter(is_spared).collect(),
+                is_narrowed: fields.rerun_tasks.is_some(),
                 array: before.map_or(id, |run| run.array),
                 spec: spec.clone(),
                 tasks: BTreeMap::new(),
@@ -110,9 +140,12 @@ impl Sweeps {
     }
 
     fn check_dependencies(&self, id: LeaseId) -> Result<(), String> {
+        let begin = self.leases[&id].begin;
+        require!(self.now >= begin, "{id} is admitted at {}, before {begin}", self.now);
         for (other, must_succeed) in &self.leases[&id].dependencies {
             let end = self.leases[other].end;
-            let is_met = end.is_some_and(|reason| !must_succeed || reason == EndReason::Completed);
+            let is_met =
+                end.is_some_and(|reason| must_succeed.is_none_or(|must| must == (reason == EndReason::Completed)));
             require!(
                 is_met,
                 "{id} is admitted, but the outcome of its dependency {other} is {end:?}"
@@ -125,6 +158,10 @@ impl Sweeps {
         require!(self.leases[&id].end.is_none(), "{id} has ended, but gets task {index}");
         let run = self.runs.get_mut(&id).ok_or_else(|| format!("{id} is not an array"))?;
         require!(run.spec.contains(index), "{id} has no task {index}");
+        require!(
+            lease.is_none() || !run.spared.contains(&index),
+            "{id} repeats task {index}, which it must spare"
+        );
         require!(run.tasks.insert(index, lease).is_none(), "{id} has task {index} twice");
         let run = &self.runs[&id];
         let is_open = !self.succeeded(run.array).contains(&index);
@@ -137,6 +174,12 @@ impl Sweeps {
     fn replay_fields(&mut self, id: LeaseId, fields: &Fields) -> Result<(), String> {
         if fields.is_gated() {
             self.gate(id, fields);
+        }
+        if fields.restart == Some(Restart::Never) {
+            self.lease(id).starts_left = Some(1);
+        }
+        if let Some(token) = &fields.token {
+            self.lease(id).token = Some(token.id);
         }
         if let Some(TaskId { array, index, .. }) = fields.task {
             let run = self.latest(array);
@@ -173,12 +216,15 @@ impl Sweeps {
     fn end(&mut self, id: LeaseId, reason: EndReason) -> Result<(), String> {
         self.lease(id).end = Some(reason);
         let lease = &self.leases[&id];
+        require!(lease.token.is_none(), "{id} ends, but its token stays valid");
         if lease.run.is_some() && reason == EndReason::Completed {
             require!(lease.has_executed, "{id} succeeds without a process");
         }
         if lease.is_gated && reason == EndReason::NotStarted && !lease.is_repriced {
-            let failed = |id: &LeaseId| self.leases[id].end.is_some_and(|end| end != EndReason::Completed);
-            let dependency_failed = lease.dependencies.iter().any(|(id, strict)| *strict && failed(id));
+            let succeeded = |id: &LeaseId| self.leases[id].end.map(|end| end == EndReason::Completed);
+            let is_unmet =
+                |(id, must): &(LeaseId, Option<bool>)| must.zip(succeeded(id)).is_some_and(|(must, has)| must != has);
+            let dependency_failed = lease.dependencies.iter().any(is_unmet);
             require!(
                 dependency_failed,
                 "{id} never starts, although no dependency has failed"
@@ -194,7 +240,7 @@ impl Sweeps {
         let is_consistent = match reason {
             EndReason::Completed => unfinished.is_empty(),
             EndReason::Capped => !unfinished.is_empty() && lease.cap_micros.is_some(),
-            EndReason::Failed if lease.is_repriced => !unfinished.is_empty(),
+            EndReason::Failed if lease.is_repriced || run.is_narrowed => !unfinished.is_empty(),
             EndReason::Failed => !unfinished.is_empty() && unfinished.iter().all(|index| run.tasks.contains_key(index)),
             _ => true,
         };
@@ -222,6 +268,15 @@ impl Sweeps {
             Event::PlacementCommitted { lease, .. } => {
                 require!(!self.lease(*lease).is_gated, "{lease} is placed before admission");
             }
+            Event::LeaseActivated { lease, .. } => {
+                let left = &mut self.lease(*lease).starts_left;
+                require!(*left != Some(0), "{lease} may not restart, but starts again");
+                *left = left.map(|left| left - 1);
+            }
+            Event::TokenRevoked { token } => self
+                .leases
+                .values_mut()
+                .for_each(|lease| lease.token = lease.token.filter(|own| own != token)),
             Event::LeaseCharged(line) => self.charge(line.lease, line.amount_micros)?,
             Event::LeaseEnded { lease, reason, .. } => self.end(*lease, *reason)?,
             _ => {}
@@ -255,7 +310,10 @@ impl Checker for Sweeps {
         match observation {
             Observation::Decided { events, .. } => {
                 // Keep replaying after a violation, because later events refer to these.
-                let results = Vec::from_iter(events.iter().map(|record| self.replay(&record.event)));
+                let results = Vec::from_iter(events.iter().map(|record| {
+                    self.now = record.at;
+                    self.replay(&record.event)
+                }));
                 return results.into_iter().collect();
             }
             Observation::Executes {

@@ -3,14 +3,18 @@
 
 use std::time::Duration;
 
-use holdfast_proto::array::{ArraySpec, MatrixAxis, TaskId};
-use holdfast_proto::command::Command;
+use holdfast_proto::array::{ArraySpec, MatrixAxis, RerunTasks, TaskId};
+use holdfast_proto::command::{Command, CreateLease};
 use holdfast_proto::fields::Fields;
 use holdfast_proto::gate::GateAction;
-use holdfast_proto::id::LeaseId;
+use holdfast_proto::id::{Digest, LeaseId, TokenId};
 use holdfast_proto::lease::{EndReason, Plan};
+use holdfast_proto::lease_token::LeaseToken;
+use holdfast_proto::restart::Restart;
+use holdfast_proto::setting::Sealed;
 use holdfast_proto::tenant::Quota;
 use holdfast_proto::time::Span;
+use holdfast_proto::version::RELEASE_0_4;
 use holdfast_storage::machine::State;
 use holdfast_storage::machine::state::Lease;
 
@@ -46,10 +50,15 @@ pub(super) fn owns(lease: &Lease) -> bool {
 /// Submits commands based on a random replica's state, which may be stale.
 pub(super) async fn run(cluster: Cluster) {
     let mut rng = runtime::stream("sweeper", &[]);
+    // Mutants are found with fixed seeds, which these options would change.
+    let mut options = cluster
+        .mutant
+        .is_none()
+        .then(|| runtime::stream("sweeper-options", &[]));
     let end_ns = runtime::true_now_ns() + ACTIVE_NS;
     while !cluster.is_closed() && runtime::true_now_ns() < end_ns {
         let live = rng.pick(&cluster.machines[..]).and_then(Machine::live);
-        if let Some(command) = live.and_then(|live| choose(&live.state(), &mut rng)) {
+        if let Some(command) = live.and_then(|live| choose(&live.state(), &mut rng, options.as_mut())) {
             let origin = *rng.pick(&cluster.nodes()).expect("a cluster has a node");
             let envelope = setup::of_operator(origin, command);
             // Ignore the result: the next iteration reads the state again.
@@ -59,7 +68,7 @@ pub(super) async fn run(cluster: Cluster) {
     }
 }
 
-fn choose(state: &State, rng: &mut Stream) -> Option<Command> {
+fn choose(state: &State, rng: &mut Stream, options: Option<&mut Stream>) -> Option<Command> {
     let tenant = setup::name(TENANT);
     if !state.tenants.contains_key(&tenant) || rng.chance(30) {
         // Every request fits the smallest quota.
@@ -93,7 +102,49 @@ fn choose(state: &State, rng: &mut Stream) -> Option<Command> {
     let per_1000 = if fields.array.is_some() { 150 } else { 450 };
     fields.after = dependencies(&recent, per_1000, rng);
     fields.after_any = dependencies(&recent, per_1000, rng);
-    Some(request(fields, rng))
+    let mut lease = request(&fields, rng);
+    if let Some(rng) = options.filter(|_| state.cluster.level >= RELEASE_0_4) {
+        add_options(state, &mut lease, &mut fields, rng);
+    }
+    Some(Command::CreateLease(Box::new(lease)).with_fields(fields))
+}
+
+/// Sets what a job from `sbatch` may have.
+fn add_options(state: &State, lease: &mut CreateLease, fields: &mut Fields, rng: &mut Stream) {
+    fields.begin = rng
+        .chance(150)
+        .then(|| state.applied.stamp.plus(Span(rng.between(1, 1_500))));
+    fields.after_failure = fields.after_any.clone().filter(|_| rng.chance(400));
+    fields.restart = rng
+        .pick(&[None, Some(Restart::Anew), Some(Restart::Never)])
+        .copied()
+        .flatten();
+    if rng.chance(300) {
+        let sealed = Sealed {
+            key: "k".to_owned(),
+            data: "d".to_owned(),
+        };
+        fields.token = Some(Box::new(LeaseToken::new(
+            TokenId(rng.below(u64::MAX)),
+            Digest([7; 32]),
+            sealed,
+        )));
+    }
+    if fields.rerun.is_some() && rng.chance(500) {
+        let mut tasks = RerunTasks::default();
+        tasks.failed = rng.chance(500);
+        tasks.indexes = ArraySpec::parse("0-3", Vec::new()).ok().filter(|_| !tasks.failed);
+        fields.rerun_tasks = Some(Box::new(tasks));
+    }
+    if fields.array.is_none() && lease.terms.plan == Plan::OnDemand && rng.chance(150) {
+        let request = &mut lease.request;
+        (request.devices_min, request.devices_max, request.single_node) = (0, 0, false);
+        (
+            request.cpu_milli_per_device,
+            request.memory_mib_per_device,
+            fields.nodes,
+        ) = (1_000, 1_000, Some(2));
+    }
 }
 
 fn dependencies(leases: &[LeaseId], per_1000: u64, rng: &mut Stream) -> Option<Vec<LeaseId>> {
@@ -113,7 +164,7 @@ fn array(rng: &mut Stream) -> ArraySpec {
     spec
 }
 
-fn request(fields: Fields, rng: &mut Stream) -> Command {
+fn request(fields: &Fields, rng: &mut Stream) -> CreateLease {
     let devices = if rng.chance(200) { 2 } else { 1 };
     // A few workloads outlast their one-second lease.
     let work_ms = if rng.chance(50) { 1_200 } else { rng.between(20, 400) };
@@ -124,5 +175,5 @@ fn request(fields: Fields, rng: &mut Stream) -> Command {
     // A GPU costs one micro for each millisecond. The small caps run out, and the large ones limit concurrency.
     let cap_max = if rng.chance(600) { 1_000 } else { 8_000 };
     lease.terms.cap_micros = rng.chance(400).then(|| rng.between(100, cap_max));
-    Command::CreateLease(Box::new(lease)).with_fields(fields)
+    lease
 }

@@ -1,24 +1,27 @@
-//! `/v1/leases/{lease}/rerun`: repeats the tasks that did not succeed, with the request of the array's latest run.
+//! `/v1/leases/{lease}/rerun`: repeats an ended job, or the tasks of an array that did not succeed.
+
+mod source;
 
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use axum::response::Response;
 use holdfast_client::wire::lease::{LeaseAccepted, LeaseOrder, Quote};
+use holdfast_client::wire::options::{RerunOptions, WithOptions};
 use holdfast_proto::checkpoint::Shard;
 use holdfast_proto::command::{Command, CreateLease, CreateLeaseWith};
 use holdfast_proto::condition::{self, Condition};
 use holdfast_proto::fields::Fields;
-use holdfast_proto::gate::{GateFailure, GateProblem};
+use holdfast_proto::gate::GateFailure;
 use holdfast_proto::id::LeaseId;
 use holdfast_proto::job::Job;
 use holdfast_proto::lease::EndReason;
 use holdfast_proto::node::NodeStatus;
 use holdfast_proto::time::Span;
-use holdfast_proto::volume::shared::SharedAccess;
 use holdfast_storage::machine::State as Machine;
 use holdfast_storage::machine::array::Array;
 
-use super::{Rerun, find};
+use self::source::Source;
+use super::Rerun;
 use crate::auth::Caller;
 use crate::body::{IdempotencyKey, JsonBody};
 use crate::command::{dry_run, issue};
@@ -26,11 +29,13 @@ use crate::order::accepted;
 use crate::problem::Failure;
 use crate::quote::{explain_constraints, price_tasks, require_billed, within};
 use crate::read::fresh;
-use crate::{Api, gate, upload, volume};
+use crate::{Api, gate, lease_token, upload, volume};
 
-/// Reruns the failed and cancelled tasks of an ended array, at current prices.
+type Changes = WithOptions<Rerun, RerunOptions>;
+
+/// Reruns an ended job, or the failed and cancelled tasks of an ended array, at current prices.
 #[utoipa::path(post, path = "/v1/leases/{lease}/rerun", tag = "leases", operation_id = "rerun", request_body = Rerun,
-    params(("lease" = String, Path, description = "Lease ID of any run of the array"),
+    params(("lease" = String, Path, description = "Lease ID of the job, or of any run of the array"),
         ("Holdfast-Request-Id" = Option<String>, Header, description = "Idempotency key; a retry does not create a second run")),
     responses((status = 201, description = "The lease of the new run", body = LeaseAccepted)))]
 pub(crate) async fn create(
@@ -38,18 +43,21 @@ pub(crate) async fn create(
     caller: Caller,
     IdempotencyKey(request): IdempotencyKey,
     Path(id): Path<String>,
-    JsonBody(changes): JsonBody<Rerun>,
+    JsonBody(changes): JsonBody<Changes>,
 ) -> Result<Response, Failure> {
     let state = fresh(&api).await?.state;
     if let Some(done) = volume::outcome(&state, &caller, request) {
         return Ok(accepted(&done?));
     }
-    let array = find(&state, &caller, id.parse()?)?;
-    let mut run = Run::new(&api, caller, &state, array, &changes).await?;
+    let mut run = Run::new(&api, caller, &state, id.parse()?, &changes).await?;
+    let (changes, source) = (changes.order, run.source);
+    if run.fields.token.is_some() {
+        run.fields.token = Some(lease_token::issue(&api, &run.lease.tenant).await?);
+    }
     if let Some(job) = &mut run.fields.job {
         let code = job.upload.iter_mut().filter(|_| changes.upload.is_none());
         let image = job.image.iter_mut().flat_map(|image| &mut image.archive);
-        code.chain(image).try_for_each(|shard| locate(&state, array, shard))?;
+        code.chain(image).try_for_each(|shard| locate(&state, source, shard))?;
     }
     if changes.upload.is_some() {
         let mut job = Job {
@@ -66,36 +74,34 @@ pub(crate) async fn create(
 
 /// Prices a rerun.
 #[utoipa::path(post, path = "/v1/leases/{lease}/rerun/quote", tag = "leases", operation_id = "quote_rerun", request_body = Rerun,
-    params(("lease" = String, Path, description = "Lease ID of any run of the array")),
+    params(("lease" = String, Path, description = "Lease ID of the job, or of any run of the array")),
     responses((status = 200, description = "What it would cost", body = Quote)))]
 pub(crate) async fn quote(
     State(api): State<Api>,
     caller: Caller,
     Path(id): Path<String>,
-    JsonBody(changes): JsonBody<Rerun>,
+    JsonBody(changes): JsonBody<Changes>,
 ) -> Result<Response, Failure> {
     let reading = fresh(&api).await?;
-    let (state, array) = (&reading.state, find(&reading.state, &caller, id.parse()?)?);
-    let mut run = Run::new(&api, caller, state, array, &changes).await?;
+    let state = &reading.state;
+    let mut run = Run::new(&api, caller, state, id.parse()?, &changes).await?;
+    run.fields.token = None;
     require_billed(run.fields.unbilled)?;
     if let Some(job) = &mut run.fields.job {
         // Clients request a quote before they upload.
         job.upload = None;
         let mut image = job.image.iter_mut().flat_map(|image| &mut image.archive);
-        image.try_for_each(|shard| locate(state, array, shard))?;
+        image.try_for_each(|shard| locate(state, run.source, shard))?;
     }
     dry_run(&api, &run.caller, state, run.command()).map_err(|failure| run.explain(state, failure))?;
     Ok(reading.respond(&price_tasks(state, run.order(), run.tasks)?))
 }
 
 /// Fills in the nodes that currently store an upload.
-fn locate(state: &Machine, array: &Array, shard: &mut Shard) -> Result<(), Failure> {
-    let mut stored = state.uploads_of(array.id).1.iter();
+fn locate(state: &Machine, source: LeaseId, shard: &mut Shard) -> Result<(), Failure> {
+    let mut stored = state.uploads_of(source).1.iter();
     let Some(stored) = stored.find(|stored| stored.root == shard.root && state.is_stored(stored)) else {
-        let detail = format!(
-            "the uploaded files of {} have expired or were lost; submit the tasks again",
-            array.id
-        );
+        let detail = format!("the uploaded files of {source} have expired or were lost; submit it again");
         return Err(Failure::new(StatusCode::GONE, "upload-expired", detail));
     };
     shard.holders.clone_from(&stored.holders);
@@ -108,9 +114,10 @@ fn locate(state: &Machine, array: &Array, shard: &mut Shard) -> Result<(), Failu
     Ok(())
 }
 
-/// The request for an array's next run.
+/// The request for a job's or an array's next run.
 struct Run {
-    /// The caller, with its project set to the array's.
+    source: LeaseId,
+    /// The caller, with its project set to the source's.
     caller: Caller,
     lease: CreateLease,
     conditions: Vec<Condition>,
@@ -123,20 +130,28 @@ impl Run {
         api: &Api,
         mut caller: Caller,
         state: &Machine,
-        array: &Array,
-        changes: &Rerun,
+        id: LeaseId,
+        WithOptions {
+            order: changes,
+            options,
+            ..
+        }: &Changes,
     ) -> Result<Self, Failure> {
-        let requested = array.template.requested.clone();
+        let Source {
+            id: source,
+            requested,
+            mut conditions,
+            mut fields,
+            tasks,
+        } = Source::find(api, &caller, state, id, options).await?;
         // A project's token must not spend outside its budget.
         if let Some(own) = caller.project.as_ref().filter(|_| caller.project != requested.project) {
             return Err(Failure::not_allowed(format!(
-                "this token belongs to project {own}, and {} does not",
-                array.id
+                "this token belongs to project {own}, and {source} does not"
             )));
         }
         caller.project = requested.project;
-        let tasks = remaining(state, array).map_err(|problem| Failure::rejected(problem.into(), None))?;
-        let (mut terms, mut request, mut fields) = (requested.terms, requested.request, next_fields(state, array));
+        let (mut terms, mut request) = (requested.terms, requested.request);
         terms.duration = changes.duration_ms.map_or(terms.duration, Span);
         terms.cap_micros = changes.cap_micros.or(terms.cap_micros);
         if let Some(mib) = changes.memory_mib_per_device {
@@ -148,13 +163,17 @@ impl Run {
         }
         gate::resolve(api, &caller, state, &requested.tenant, &mut fields).await?;
         check_dependencies(state, &fields)?;
-        fields.fresh = changes.fresh.filter(|is_fresh| *is_fresh);
+        let fresh = changes.fresh.filter(|is_fresh| *is_fresh);
+        match fields.array {
+            Some(_) => fields.fresh = fresh,
+            None if fresh.is_some() => fields.resume_from = None,
+            None => {}
+        }
         let mut workload = requested.workload;
         if let Some(set) = &changes.environment {
             workload.environment.retain(|(name, _)| !set.contains_key(name));
             workload.environment.extend(set.clone());
         }
-        let mut conditions = array.template.conditions.clone();
         conditions.retain(|condition| match condition {
             Condition::StartBy(_) => false,
             // If the reservation no longer exists, drop the claim and use on-demand prices.
@@ -170,6 +189,7 @@ impl Run {
             request,
         };
         Ok(Self {
+            source,
             caller,
             lease,
             conditions,
@@ -254,54 +274,4 @@ fn check_dependencies(state: &Machine, fields: &Fields) -> Result<(), Failure> {
         }
     }
     Ok(())
-}
-
-/// Counts the tasks that a rerun would repeat.
-fn remaining(state: &Machine, array: &Array) -> Result<u32, GateProblem> {
-    let progress = state.array_progress(array, state.applied.stamp);
-    match progress.tasks - progress.succeeded {
-        _ if array.is_purged => Err(GateProblem::NoArray(array.id)),
-        _ if array.ended.is_none() => Err(GateProblem::StillRuns(array.run())),
-        0 => Err(GateProblem::NothingFailed(array.id)),
-        tasks => Ok(tasks),
-    }
-}
-
-/// Returns the latest run's fields, minus the values that were valid only when that run was requested.
-fn next_fields(state: &Machine, array: &Array) -> Fields {
-    let mut fields = array.template.fields.clone();
-    (fields.rerun, fields.image_nodes) = (Some(array.id), None);
-    fields
-        .mounts
-        .iter_mut()
-        .flatten()
-        .for_each(|mount| mount.snapshot = None);
-    // The state machine adds the home directory, if there still is one.
-    let named = fields.mounts.take().into_iter().flatten();
-    let named = Vec::from_iter(named.filter(|mount| mount.access != Some(SharedAccess::Home)));
-    fields.mounts = (!named.is_empty()).then_some(named);
-    // A task with a lease shows that the dependencies were met. Keep only those of `after_any` that supply inputs.
-    if state
-        .task_history(array.id, 0)
-        .any(|task| !array.runs.contains(&task.lease))
-    {
-        let is_input = |id: &LeaseId| {
-            fields.lease_inputs.iter().flatten().any(|input| {
-                state
-                    .enclosing_array(input.lease)
-                    .is_some_and(|source| source.runs.contains(id))
-                    || input.lease == *id
-            })
-        };
-        fields.after_any.iter_mut().for_each(|ids| ids.retain(is_input));
-        fields.after = None;
-    }
-    // Resume from the array's own checkpoints: the original source lease may have newer ones by now, or none.
-    if state
-        .checkpoints_of(array.run())
-        .is_some_and(|set| !set.list.is_empty())
-    {
-        fields.resume_from = Some(array.run());
-    }
-    fields
 }

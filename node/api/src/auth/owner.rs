@@ -2,7 +2,7 @@
 
 use holdfast_proto::customer::CustomerProblem;
 use holdfast_proto::fields::Entity;
-use holdfast_proto::id::{LeaseId, TenantId};
+use holdfast_proto::id::{LeaseId, ProjectId, TenantId};
 use holdfast_proto::service::ServiceName;
 use holdfast_proto::tenant::Role;
 use holdfast_proto::volume::VolumeName;
@@ -14,6 +14,16 @@ use crate::problem::Failure;
 impl Caller {
     pub(crate) fn is_member(&self) -> bool {
         self.role == Role::Member
+    }
+
+    /// Returns the caller of a request that may name its project.
+    pub(crate) fn in_project(mut self, named: Option<&ProjectId>) -> Result<Self, Failure> {
+        if let Some((own, named)) = self.project.as_ref().zip(named).filter(|(own, named)| own != named) {
+            let detail = format!("this token belongs to project {own} and cannot make requests for {named}");
+            return Err(Failure::not_allowed(detail));
+        }
+        self.project = self.project.or(named.cloned());
+        Ok(self)
     }
 
     pub(crate) fn reject_member(&self) -> Result<(), Failure> {
@@ -35,10 +45,15 @@ impl Caller {
 
     /// Whether the caller may use an entity that is already known to belong to the caller's tenant.
     pub(crate) fn is_admitted(&self, state: &State, entity: &Entity) -> bool {
-        !self.is_member()
-            || state
-                .user_of(self.token)
-                .is_some_and(|user| state.ownership(entity).admits(user))
+        match self.is_member().then(|| state.user_of(self.token)) {
+            None => true,
+            Some(Some(user)) => state.ownership(entity).admits(user),
+            // The workload of a lease without an owner.
+            Some(None) => {
+                let ownership = state.ownership(entity);
+                state.lease_of_token(self.token).is_some() && (ownership.is_shared || ownership.owner.is_none())
+            }
+        }
     }
 
     /// Whether the caller may see a lease. Also accepts the ID of an archived lease or of a volume.

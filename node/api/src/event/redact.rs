@@ -107,7 +107,17 @@ pub(crate) fn without_secrets(record: &EventRecord, reader: Option<&Caller>) -> 
                 (retired.salt, retired.secret) = (blank, blank);
             }
             // Empty data means that the secret was removed.
-            if let Some(sealed) = set.fields.secret.as_mut().filter(|sealed| !sealed.data.is_empty()) {
+            let fields = &mut set.fields;
+            let token = fields.token.as_mut().map(|token| {
+                token.digest = blank;
+                &mut token.sealed
+            });
+            let all = [
+                fields.secret.as_deref_mut(),
+                fields.sealed_environment.as_deref_mut(),
+                token,
+            ];
+            for sealed in all.into_iter().flatten().filter(|sealed| !sealed.data.is_empty()) {
                 (sealed.key, sealed.data) = (String::new(), REDACTED.to_owned());
             }
         }

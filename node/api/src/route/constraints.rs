@@ -2,7 +2,8 @@
 
 use holdfast_client::wire::account::NoticeView;
 use holdfast_client::wire::options::{
-    ComparisonOptions, LeaseOptions, ServiceRequestOptions, TenantOptions, TopUpOptions, TransactionOptions,
+    ComparisonOptions, LeaseOptions, RerunOptions, ServiceRequestOptions, TenantOptions, TopUpOptions,
+    TransactionOptions,
 };
 use holdfast_client::wire::pricing::{CHECKPOINT_BYTES_MAX, CHECKPOINTS_MAX};
 use holdfast_proto::billing::account::REFERENCE_BYTES_MAX;
@@ -404,6 +405,7 @@ fn add_all_options(schemas: &mut Value) {
     add_options::<TopUpOptions>(schemas, "TopUpOrder");
     add_options::<TransactionOptions>(schemas, "TransactionOrder");
     add_options::<TenantOptions>(schemas, "TenantOrder");
+    add_options::<RerunOptions>(schemas, "Rerun");
     add_options::<ComparisonOptions>(schemas, "ComparisonOrder");
     add_options::<ServiceRequestOptions>(schemas, "ServiceOrder");
     add_options::<ServiceRequestOptions>(schemas, "ServiceUpdate");

@@ -16,7 +16,7 @@ use crate::problem::Failure;
 #[rustfmt::skip]
 const OPEN: &[(&str, &str)] = &[
     ("get", "cluster state nodes gpus cluster/replicas telemetry queue transfers reservations events events/recent"),
-    ("get", "tariff pricing offers recipes images templates templates/{name} ssh secrets storage topology"),
+    ("get", "tariff pricing offers recipes images templates templates/{name} ssh secrets storage topology slurm slurm/jobs"),
     ("get", "tenants tenants/{tenant}/account accounts usage members top-ups/methods"),
     ("get post", "session tokens ssh-keys leases workspaces services"),
     ("get put", "profile"),

@@ -152,6 +152,7 @@ fn sample_request(method: &str, path: &str, lease: LeaseId, lease_to_delete: Lea
             "label": "n2", "zone": "a", "role": "replica",
             "address": { "host": "10.0.0.2", "main_port": 1, "lease_port": 2, "bulk_port": 3 } }),
         ),
+        ("put", "/v1/slurm/partitions/{name}") => Some(json!({ "models": ["h100"] })),
         ("put", "/v1/topology") => Some(json!({ "levels": ["leaf"], "nodes": { "n1": { "leaf": "s1" } } })),
         ("put", "/v1/shared-roots/{name}") => Some(json!({ "path": "/lab", "quota_command": "/bin/quota" })),
         ("put", "/v1/templates/{name}") => Some(json!({ "port": 80, "command": "serve" })),

@@ -39,7 +39,7 @@ use crate::volume::{Defaults, Step, find_for, outcome, propose_action, sync_moun
 use crate::{Api, image, link, upload};
 
 /// Lease request fields that a workspace does not accept.
-pub(crate) const FIXED: [&str; 12] = [
+pub(crate) const FIXED: [&str; 18] = [
     "tenant",
     "kind",
     "label",
@@ -52,6 +52,12 @@ pub(crate) const FIXED: [&str; 12] = [
     "after_any",
     "lease_inputs",
     "wait_for_quota",
+    "begin_ms",
+    "after_failure",
+    "restart",
+    "secret_environment",
+    "project",
+    "slurm",
 ];
 const MINUTE_MS: u64 = 60_000;
 
@@ -114,6 +120,7 @@ impl Launch {
             };
             fields.failover_after_ms.get_or_insert(wait.0);
         }
+        fields.merge(&crate::lease_token::seal(api, &tenant, &options).await?);
         let mut launch = Self { tenant, order, fields };
         // The planner takes only valid requests.
         let after = simulate(api, caller, state, launch.command()).map_err(|failure| launch.explain(state, failure))?;

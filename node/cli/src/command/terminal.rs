@@ -219,13 +219,23 @@ impl Console<'_> {
         let tls = credentials.tls()?;
         let bearer = credentials.bearer.as_ref();
         let addresses = credentials.addresses.clone();
-        let client = Client::new(addresses, tls, bearer, self.clock.clone(), self.entropy.clone())?;
+        let is_loopback = |address: &String| {
+            address
+                .parse()
+                .is_ok_and(|at: std::net::SocketAddr| at.ip().is_loopback())
+        };
+        let socket = (self.env)(holdfast_client::SOCKET_VARIABLE).map(PathBuf::from);
+        let socket = socket.filter(|_| addresses.first().is_some_and(is_loopback));
+        let (clock, entropy) = (self.clock.clone(), self.entropy.clone());
+        let client = Client::through(socket.as_deref(), addresses, tls, bearer, clock, entropy)?;
         let client = client.with_view(self.view);
         let client = match self.json {
             true => client,
             false => client.with_notice(|text| eprintln!("holdfast: {text}")),
         };
-        let lane = bearer.and_then(|bearer| EventLane::new(&credentials, bearer).ok());
+        let lane = bearer
+            .filter(|_| socket.is_none())
+            .and_then(|bearer| EventLane::new(&credentials, bearer).ok());
         Ok(match lane {
             // Without the QUIC event transport (`EventLane`), events are streamed over HTTPS.
             None => client,

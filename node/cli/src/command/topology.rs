@@ -1,6 +1,5 @@
 //! `holdfast topology`: the levels of the network, which placement follows.
 
-mod hostlist;
 mod slurm;
 
 use std::path::PathBuf;

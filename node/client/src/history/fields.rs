@@ -36,6 +36,7 @@ pub(super) fn describe(set: &FieldsSet, node: Option<String>) -> String {
             None => format!("SSH key {name} of {tenant} was removed"),
         },
         Entity::Image(name) => format!("catalog image {name} was changed"),
+        Entity::Token(token) if let Some(lease) = fields.token_of => format!("token {token} is that of {lease}"),
         Entity::Token(token) if let Some(parent) = fields.parent => format!("token {token} was created by {parent}"),
         Entity::Token(token) if let Some(person) = &fields.person => format!("{person} signed in with token {token}"),
         Entity::Token(token) => match fields.used {
@@ -54,6 +55,7 @@ pub(super) fn describe(set: &FieldsSet, node: Option<String>) -> String {
             format!("leases wait for surviving disks; nodes yet to join: {nodes}")
         }
         Entity::Cluster if fields.shared_roots.is_some() => "the shared roots were changed".to_owned(),
+        Entity::Cluster if fields.partitions.is_some() => "the partition aliases were changed".to_owned(),
         Entity::Cluster if fields.topology.is_some() => "the network topology was changed".to_owned(),
         Entity::Cluster => match fields.maintenance.as_deref() {
             Some(run) => {
@@ -158,6 +160,8 @@ fn describe_node_or_lease(fields: &Fields, node: Option<String>) -> String {
             format!("the loss of the data on {} was accepted", node.unwrap_or_default())
         }
         _ if let Some(count) = fields.disk_evictions => format!("disk eviction {count} of the lease"),
+        _ if let Some(mib) = fields.peak_memory_mib => format!("a rank used up to {mib} MiB of memory"),
+        _ if let Some(starts) = fields.starts => format!("this is start {starts} of the job"),
         _ if let Some(report) = &fields.rank_report => run_time(report),
         _ if let Some(channel) = fields.imex_channel => format!("its nodes share IMEX channel {channel}"),
         _ if fields.uses_imex.is_some() => "its new nodes share no IMEX channel".to_owned(),

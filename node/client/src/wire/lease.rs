@@ -46,8 +46,8 @@ pub struct LeaseOrder {
     /// Display name; need not be unique.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub label: Option<Name>,
-    /// Minimum number of devices, allocated all at once. With 0, it runs on one node without GPUs, and its CPU and
-    /// memory are totals: one core and 2 GiB by default.
+    /// Minimum number of devices, allocated all at once. With 0, it runs without GPUs, and its CPU and memory are
+    /// totals, which `nodes` must divide: by default, one core and 2 GiB for each node.
     pub devices: u32,
     /// Maximum number of devices; defaults to `devices`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -221,13 +221,13 @@ impl LeaseOrder {
     /// The CPU (thousandths of a core) and memory (MiB) that the scheduler reserves for each device.
     pub fn reserved_per_device(&self) -> (u32, u32) {
         let or = |amount, default| if amount == NODE_SHARE { default } else { amount };
-        let memory_mib = match self.devices {
-            0 => CPU_ONLY_MEMORY_MIB_DEFAULT,
-            _ => MEMORY_MIB_DEFAULT,
+        let (memory_mib, count) = match self.devices {
+            0 => (CPU_ONLY_MEMORY_MIB_DEFAULT, self.nodes.unwrap_or(1)),
+            _ => (MEMORY_MIB_DEFAULT, 1),
         };
         (
-            or(self.cpu_milli_per_device, CPU_MILLI_DEFAULT),
-            or(self.memory_mib_per_device, memory_mib),
+            or(self.cpu_milli_per_device, CPU_MILLI_DEFAULT.saturating_mul(count)),
+            or(self.memory_mib_per_device, memory_mib.saturating_mul(count)),
         )
     }
 
@@ -437,6 +437,12 @@ pub struct LeaseView {
     /// When all its GPUs had last passed an active check.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub gpus_checked_ms: Option<u64>,
+    /// For how long it has run, in all its attempts.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub elapsed_ms: Option<u64>,
+    /// The most host memory that one rank has used, without the page cache. Reported when a rank exits.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub peak_memory_mib: Option<u32>,
     /// The user who owns it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub owner: Option<String>,

@@ -104,6 +104,23 @@ options! {
         within: holdfast_proto::id::Name => within;
         /// Waits for room in its tenant's guarantee, instead of borrowing GPUs that may be reclaimed.
         no_borrow: bool => no_borrow;
+        /// Stays out of the queue, unbilled, until this time in Unix milliseconds, and then waits for quota.
+        begin_ms: u64;
+        /// Waits until these leases or arrays have ended without success, and then until enough quota is free.
+        after_failure: Vec<holdfast_proto::id::LeaseId> => after_failure;
+        /// Sends each rank's main process a signal some time before the lease expires.
+        expiry_signal: holdfast_proto::restart::ExpirySignal => expiry_signal;
+        /// Only for a job: whether an interruption ends it, or gives it its whole duration again. By default it restarts
+        /// with the time that it has left.
+        restart: holdfast_proto::restart::Restart => restart;
+        /// Variables that are stored encrypted, as secrets are. At most 120 KiB as JSON.
+        secret_environment: std::collections::BTreeMap<String, String>;
+        /// Gives the workload a token with which it can submit and release its owner's leases, until it ends or is shared.
+        allow_submit: bool;
+        /// The project that it belongs to, if the token is bound to none.
+        project: holdfast_proto::id::Name;
+        /// Set by `holdfast slurm`, whose agent then runs in place of the command.
+        slurm: Box<holdfast_proto::slurm::SlurmJob> => slurm;
     }
 }
 
@@ -172,6 +189,16 @@ options! {
         /// In an update, the mount paths whose volumes move to their newest snapshot; other mounts keep their pinned
         /// snapshot. `/` selects the saved image that is the root filesystem.
         refresh: Vec<String>;
+    }
+}
+
+options! {
+    /// The options of a rerun that [`super::task::Rerun`] lacks.
+    pub struct RerunOptions {
+        /// Repeats only these tasks of an array, such as `3,10-19`, as far as they have not succeeded.
+        tasks: String;
+        /// Repeats only the tasks that failed, and none that was cancelled.
+        failed: bool;
     }
 }
 

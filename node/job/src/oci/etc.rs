@@ -12,6 +12,7 @@ use crate::network::{self, Network};
 impl Plan {
     fn hostname_of(&self, rank: u32) -> String {
         match self.network.gang() {
+            _ if let Some((name, _)) = self.node_names.get(rank as usize) => name.clone(),
             Some(_) => format!("{}-{rank}", self.name),
             None => self.name.clone(),
         }
@@ -30,6 +31,11 @@ impl Plan {
         if let (Some(address), Ok(name)) = (self.gang_address, nix::unistd::gethostname()) {
             files[0].1 = with_address(&files[0].1, &name.to_string_lossy(), address);
         }
+        let named = self
+            .node_names
+            .iter()
+            .filter_map(|(name, address)| Some(format!("{} {name}\n", (*address)?)));
+        files[0].1.insert_str(0, &String::from_iter(named));
         if self.network.is_private() {
             let resolver = on_host("resolv.conf");
             let kept: Vec<_> = resolver
@@ -40,7 +46,7 @@ impl Plan {
             let line = |rank| format!("{} {}\n", network::address_of(rank), self.hostname_of(rank));
             let own = match self.network.gang() {
                 Some((ranks, _)) => (0..ranks).map(line).collect(),
-                None => format!("127.0.0.1 {}\n", self.name),
+                None => format!("127.0.0.1 {}\n", self.hostname_of(0)),
             };
             let mut hosts = on_host("hosts");
             if matches!(self.network, Network::Trusted { .. }) {

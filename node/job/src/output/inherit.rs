@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use holdfast_proto::job::Output;
 
-use super::{OutputSaver, base};
+use super::OutputSaver;
 use crate::{failed, files, upload};
 
 impl OutputSaver {
@@ -23,7 +23,7 @@ impl OutputSaver {
                 .into_iter()
                 .next();
             exists |= found.is_some();
-            locations.push((base(output), found.unwrap_or_else(|| self.path_of(output))));
+            locations.push((self.base(output), found.unwrap_or_else(|| self.path_of(output))));
         }
         // This attempt wrote no outputs, so the earlier ones stay in place.
         if !exists {

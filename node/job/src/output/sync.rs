@@ -13,7 +13,7 @@ use holdfast_proto::job::Output;
 use object_store::path::Path as Key;
 use serde::{Deserialize, Serialize};
 
-use super::{OutputSaver, PathWarnings, UploadState, UploadedFile, base, stamp};
+use super::{OutputSaver, PathWarnings, UploadState, UploadedFile, stamp};
 use crate::bucket::{Bucket, PART_BYTES, Writer, in_parallel};
 use crate::files::RunFile;
 use crate::files::provenance::{Baseline, version_of};
@@ -120,7 +120,12 @@ impl Round<'_> {
     }
 
     fn run(&self, pass: Pass, uploaded: &UploadState, path_warnings: &mut PathWarnings) -> io::Result<()> {
-        let (bucket, baseline, files, base) = (self.bucket, &self.baseline, &uploaded.files, base(self.output));
+        let (bucket, baseline, files, base) = (
+            self.bucket,
+            &self.baseline,
+            &uploaded.files,
+            self.saver.base(self.output),
+        );
         in_parallel(|pool| {
             self.saver.walk(self.output, &mut |entry, file| {
                 if let Kind::Link(target) = &entry.kind {

@@ -26,8 +26,15 @@ pub(super) fn check(draft: &Draft, create: &CreateLease, fields: &Fields) -> Res
             .ok_or_else(|| validate::out_of_range("an array", given, allowed))
     };
     let Some(spec) = fields.array.as_deref() else {
-        return require(fields.rerun.is_none(), "missing", "part of a rerun");
+        let is_rerun = fields.rerun.is_some() || fields.rerun_tasks.is_some();
+        return require(!is_rerun, "missing", "part of a rerun");
     };
+    let selected = fields.rerun_tasks.iter().flat_map(|tasks| &tasks.indexes);
+    require(
+        selected.into_iter().all(|indexes| indexes.check().is_ok()),
+        "invalid",
+        "rerun with valid indexes",
+    )?;
     require(spec.check().is_ok(), "invalid", "1 to 100000 ascending indexes")?;
     let is_batch = create.kind == LeaseKind::Job && fields.job.as_ref().is_none_or(|job| !job.stdin);
     require(
@@ -122,6 +129,8 @@ fn variables(spec: &ArraySpec, task: TaskId) -> Vec<(String, String)> {
 fn task_fields(mut fields: Fields, task: TaskId) -> Fields {
     (fields.array, fields.rerun, fields.after, fields.after_any) = Default::default();
     (fields.wait_for_quota, fields.notify, fields.shared, fields.gate) = Default::default();
+    (fields.begin, fields.after_failure, fields.rerun_tasks) = Default::default();
+    (fields.sealed_environment, fields.token) = Default::default();
     fields.task = Some(task);
     if let Some(job) = &mut fields.job {
         // Tasks would overwrite each other's objects.

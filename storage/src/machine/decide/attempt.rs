@@ -6,6 +6,7 @@
 use holdfast_proto::billing::runtime::RunTime;
 use holdfast_proto::command::Command;
 use holdfast_proto::event::Event;
+use holdfast_proto::fields::{Entity, Fields};
 use holdfast_proto::gang_report::{GangAttempt, Report};
 use holdfast_proto::id::{Attempt, Epoch, Incarnation, LeaseId, NodeId};
 use holdfast_proto::lease::{EndReason, LeaseStatus};
@@ -13,11 +14,12 @@ use holdfast_proto::limits::{LEASE_DEVICES_MAX, NODE_LAUNCH_FAILURES_MAX, TEXT_B
 use holdfast_proto::node::NodeStatus;
 use holdfast_proto::placement::Exit;
 use holdfast_proto::rejection::Rejection;
-use holdfast_proto::version::{ACCOUNTING, RESILIENCE};
+use holdfast_proto::restart::Restart;
+use holdfast_proto::version::{ACCOUNTING, RELEASE_0_4, RESILIENCE};
 
 use super::super::draft::Draft;
 use super::super::state::{Lease, Placement, Run};
-use super::fields::take_retry;
+use super::fields::{self, take_retry};
 use super::node::check_incarnation;
 use super::runtime::Unsettled;
 use super::settle::{end, end_attempt, leave_faulty_gpu, migrate, settle};
@@ -223,13 +225,21 @@ fn activate(draft: &mut Draft, id: LeaseId) {
         return;
     }
     let first = || draft.state().first_expiry(&lease, draft.at());
-    let expires = lease.expires.unwrap_or_else(first);
+    let Fields { restart, starts, .. } = *draft.state().lease_fields(id);
+    let expires = lease
+        .expires
+        .filter(|_| restart != Some(Restart::Anew))
+        .unwrap_or_else(first);
     draft.emit(Event::LeaseActivated {
         lease: id,
         epoch: placement.epoch,
         attempt: placement.attempt,
         expires,
     });
+    if restart.is_some() {
+        let starts = starts.unwrap_or(0).saturating_add(1);
+        fields::change(draft, Entity::Lease(id), |fields| fields.starts = Some(starts));
+    }
     let unreachable_rank = placement
         .members
         .iter()
@@ -300,6 +310,7 @@ fn exited(
         node,
         exit: printable(exit),
     });
+    record_peak_memory(draft, id, time);
     match unsettled {
         Some(rank) => rank.faulted_if(faulted).exits(draft, attempt, exit, time),
         None => super::fees::grace(draft, id, epoch),
@@ -309,6 +320,13 @@ fn exited(
     }
     handle_rank_exit(draft, id, epoch, node, exit, was_over, interrupted);
     Ok(())
+}
+
+fn record_peak_memory(draft: &mut Draft, id: LeaseId, time: Option<RunTime>) {
+    let peak = time.and_then(|time| time.peak_memory_mib);
+    if peak > draft.state().lease_fields(id).peak_memory_mib && draft.level() >= RELEASE_0_4 {
+        fields::change(draft, Entity::Lease(id), |fields| fields.peak_memory_mib = peak);
+    }
 }
 
 /// Strips control characters from a launch error and truncates it. Rejecting the report instead would lose the exit.

@@ -8,7 +8,14 @@ use super::super::state::Lease;
 
 /// Emits the event with which a lease leaves the queue, and then moves its expiry, as far as reservations allow.
 pub(super) fn resume(draft: &mut Draft, lease: &Lease, event: Event) {
-    let wanted = draft.state().expiry(lease, draft.at());
+    let wanted = match event {
+        // It continues, so it gets no more than it had left.
+        Event::LeaseThawed { .. } => {
+            let left = draft.state().unused_time(lease).filter(|left| left.0 > 0);
+            left.map(|left| draft.at().plus(left))
+        }
+        _ => draft.state().expiry(lease, draft.at()),
+    };
     draft.emit(event);
     let Some(wanted) = wanted.filter(|wanted| Some(*wanted) > lease.expires) else {
         return;

@@ -34,7 +34,9 @@ const RDMA_PORTS_MAX: usize = 256;
 /// Most entries in a node's allow-list for volumes.
 const VOLUMES_MAX: usize = 1_024;
 
-const LEASE_FIELDS: &[&str] = &[
+/// The fields that a lease's request may set.
+#[doc(hidden)]
+pub const LEASE_FIELDS: &[&str] = &[
     "nodes",
     "cpu_share",
     "memory_share",
@@ -68,6 +70,14 @@ const LEASE_FIELDS: &[&str] = &[
     "on_demand",
     "within",
     "no_borrow",
+    "begin",
+    "after_failure",
+    "expiry_signal",
+    "restart",
+    "sealed_environment",
+    "token",
+    "slurm",
+    "rerun_tasks",
 ];
 
 const TENANT_FIELDS: &[&str] = &[
@@ -155,6 +165,8 @@ pub(super) fn check(draft: &Draft, command: &Command) -> Result<(), Rejection> {
     }
     job::check_entrypoint(create, fields)?;
     super::gate::check(draft, create, fields)?;
+    super::lease_token::check(draft, fields)?;
+    super::slurm::check(create, fields)?;
     mount::check(draft, create, fields)?;
     super::link::check_ports(fields.ports.as_deref().unwrap_or_default())?;
     check_nodes(draft.state(), request, conditions, fields)
@@ -293,6 +305,9 @@ pub(super) fn store(draft: &mut Draft, command: &Command, fields: &Fields) {
             }
         }
         set(draft, entity, fields);
+    }
+    if fields.token.is_some() {
+        super::lease_token::issue(draft, lease);
     }
     if fields.mounts.is_some() && !fields.is_gated() {
         mount::requested(draft, lease);

@@ -24,6 +24,8 @@ pub(super) struct GangValidator<'a> {
     pub(super) request: &'a ResourceRequest,
     /// Additional placement conditions.
     pub(super) conditions: &'a [Condition],
+    /// The exact number of nodes, if one was requested.
+    pub(super) nodes: Option<u32>,
     /// Checks that a GPU is available, or describes the conflict.
     pub(super) free: &'a dyn Fn(&Slot) -> Result<(), String>,
     /// Returns a node's available CPU and memory.
@@ -56,8 +58,9 @@ impl GangValidator<'_> {
             return Err((self.reject)(format!("{devices} devices granted, {requested} asked")));
         }
         // A CPU-only lease is priced by its request but limited by its allocation, so the two must match.
-        let requested = (request.cpu_milli_per_device, request.memory_mib_per_device);
-        if request.is_cpu_only() && !matches!(allocations, [one] if (one.cpu_milli, one.memory_mib) == requested) {
+        let is_exact = |one: &Allocation| (one.cpu_milli, one.memory_mib) == request.on_each(self.nodes);
+        let count = self.nodes.unwrap_or(1) as usize;
+        if request.is_cpu_only() && !(allocations.len() == count && allocations.iter().all(is_exact)) {
             let problem = "a lease without GPUs gets exactly its CPU and memory, on one node";
             return Err((self.reject)(problem.to_owned()));
         }

@@ -26,6 +26,12 @@ const TENANT_BYTES_MAX: u64 = 128 << 20;
 /// Validates a new lease's dependencies, inputs and other reasons to wait.
 pub(super) fn check(draft: &Draft, create: &CreateLease, fields: &Fields) -> Result<(), Rejection> {
     array::check(draft, create, fields)?;
+    let after_any = fields.after_any.as_deref().unwrap_or_default();
+    let after_failure = fields.after_failure.as_deref().unwrap_or_default();
+    validate::within("number of dependencies", after_failure.len(), 0..=DEPENDENCIES_MAX)?;
+    if let Some(lease) = after_failure.iter().find(|lease| !after_any.contains(lease)) {
+        return Err(validate::out_of_range("after_failure", lease, "in after_any too"));
+    }
     if !fields.is_gated() {
         return Ok(());
     }

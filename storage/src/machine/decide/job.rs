@@ -205,6 +205,7 @@ pub(super) fn set(draft: &mut Draft, principal: &Principal, setting: &Setting) -
         | Setting::Customer(_)
         | Setting::Gate(_)
         | Setting::NodeLease(_)
+        | Setting::Partition(..)
         | Setting::Reports(..)
         | Setting::Demote { .. } => {
             unreachable!("decide.rs routes these to their own rules")

@@ -195,7 +195,8 @@ pub(super) fn set(draft: &mut Draft, tenant: &TenantId, user: &str, change: &Mem
 fn check_access_remains(draft: &Draft, tenant: &TenantId, user: &str, member: &Membership) -> Result<(), Rejection> {
     let state = draft.state();
     let can_sign_in = member.signed_in.is_some() && state.may_invite(tenant);
-    let has_token = valid_tokens(draft, tenant).any(|token| state.user_of(token.token) == Some(user));
+    let has_token = valid_tokens(draft, tenant)
+        .any(|token| state.user_of(token.token) == Some(user) && state.lease_of_token(token.token).is_none());
     match has_token && !can_sign_in && draft.level() >= RELEASE_0_4 {
         true => Err(CustomerProblem::SignInRequired.into()),
         false => Ok(()),
@@ -301,6 +302,8 @@ fn revoke_other_role(draft: &mut Draft, tenant: &TenantId, user: &str, is_admin:
 fn revoke(draft: &mut Draft, tenant: &TenantId, user: &str, has_role: impl Fn(Role) -> bool, with_issued: bool) {
     let state = draft.state();
     let revoked = valid_tokens(draft, tenant).filter(|token| match state.user_of(token.token) == Some(user) {
+        // A workload's rights follow its owner's, so its token outlasts a change of role.
+        true if state.lease_of_token(token.token).is_some() => has_role(Role::Member) && has_role(Role::Tenant),
         true => has_role(token.role),
         false => with_issued && state.parent_of(token.token).and_then(|parent| state.user_of(parent)) == Some(user),
     });

@@ -32,11 +32,20 @@ pub(super) fn authorize(draft: &mut Draft, envelope: &Envelope) -> Result<(), Re
     // The leases of a workspace, service or array belong to its owner, not to the caller. Otherwise its stored request
     // could name the caller's secrets and volumes.
     let owner = parent(state, command, fields).map_or(user, |parent| state.ownership(&parent).owner);
+    // An administrator's workload has a member's role, but no member's limits.
+    let mut is_unrestricted = false;
+    if let Principal::Bearer { token, tenant, .. } = &envelope.principal
+        && state.lease_of_token(*token).is_some()
+    {
+        super::lease_token::authorize(state, *token, command, owner)?;
+        is_unrestricted = !(tenant.as_ref().zip(user)).is_some_and(|(tenant, user)| state.is_restricted(tenant, user));
+    }
     if let Principal::Bearer {
         role: Role::Member,
         tenant,
         ..
     } = &envelope.principal
+        && !is_unrestricted
     {
         let known = tenant
             .as_ref()
@@ -277,6 +286,9 @@ impl Member<'_> {
                     .map(Entity::Lease),
             )
             .try_for_each(|entity| self.may_use(&entity))?;
+        if fields.sealed_environment.is_some() && owner != Some(self.user) {
+            return Err(CustomerProblem::OwnerOnly.into());
+        }
         let Some(job) = fields.job.as_ref().filter(|_| owner != Some(self.user)) else {
             return Ok(());
         };

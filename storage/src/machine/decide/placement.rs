@@ -121,6 +121,7 @@ fn check(draft: &Draft, lease: &Lease, allocations: &[Allocation]) -> Result<Vec
         draft,
         request: &lease.requested.request,
         conditions: draft.state().conditions_of(lease.id()),
+        nodes: draft.state().lease_fields(lease.id()).nodes,
         free: &|slot| check_share(draft, lease, slot),
         available: &|node| available_resources(draft, lease, node),
         reject: &|problem| conflict(lease, problem),

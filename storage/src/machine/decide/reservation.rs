@@ -187,6 +187,7 @@ pub(super) fn check_devices(
         draft,
         request,
         conditions,
+        nodes: None,
         free: &|slot| check_free(draft, slot, window, inside),
         available: &available,
         reject: &|problem| conflict(format!("it cannot be reserved: {problem}")),

@@ -75,6 +75,7 @@ fn finish(draft: &mut Draft, id: LeaseId, reason: EndReason) {
         if let Some(retention) = draft.state().retention(id, draft.at()) {
             draft.emit(Event::FieldsSet(Box::new(retention)));
         }
+        super::lease_token::revoke(draft, id);
         draft.emit(Event::LeaseEnded {
             lease: id,
             reason,
@@ -95,6 +96,9 @@ fn accept(draft: &mut Draft, id: LeaseId) {
     let Some(placement) = lease.placement.as_ref().filter(|placement| !placement.given_up) else {
         return;
     };
+    if draft.state().has_had_only_start(&lease) {
+        return end(draft, id, EndReason::Failed);
+    }
     let ready = |member: &Member| {
         let node = draft.state().nodes.get(&member.allocation.node);
         let prepared = |incarnation| member.prepared == Some(incarnation);
@@ -189,6 +193,18 @@ pub(super) fn migrate(draft: &mut Draft, id: LeaseId, reason: &str) {
     let Some(placement) = &lease.placement else { return };
     if matches!(lease.status, LeaseStatus::Ending(_) | LeaseStatus::Ended(_)) {
         return settle(draft, id);
+    }
+    if draft.state().has_had_only_start(&lease) {
+        let is_lost = placement.members.iter().any(|member| member.lost.is_some());
+        return end(
+            draft,
+            id,
+            if is_lost {
+                EndReason::Failed
+            } else {
+                EndReason::Preempted
+            },
+        );
     }
     if placement.given_up && placement.attempt_runs() {
         if !end_attempt(draft, id) {

@@ -28,7 +28,7 @@ const TRIAL_TOKENS_MAX: usize = 50;
 /// Maximum number of stored sessions per person, so that a script cannot grow the state by signing in.
 const SESSIONS_KEPT_MAX: usize = 2_000;
 
-fn check_unused(draft: &Draft, token: TokenId) -> Result<(), Rejection> {
+pub(super) fn check_unused(draft: &Draft, token: TokenId) -> Result<(), Rejection> {
     let state = draft.state();
     match state.access_tokens.contains_key(&token) || state.join_tokens.contains_key(&token) {
         true => Err(Rejection::TokenExists { token }),

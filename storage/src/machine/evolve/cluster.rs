@@ -31,7 +31,11 @@ pub(super) fn fold(state: &mut State, record: &EventRecord) {
                 created: record.at,
                 revoked: false,
             };
-            state.forget_old_tokens(record.at);
+            // The scan would make a sweep of leases with tokens quadratic.
+            let lease = holdfast_proto::id::LeaseId::from_index(record.cursor.index);
+            if state.lease_fields(lease).token.is_none() {
+                state.forget_old_tokens(record.at);
+            }
             state.access_tokens.insert(token.token, Arc::new(access));
         }
         Event::TokenRevoked { token } => revoke(state, *token),

@@ -88,7 +88,7 @@ fn create_gate(state: &mut State, id: LeaseId, fields: &Fields) {
         failure: None,
         bytes,
     };
-    resolve(state, &mut gate);
+    resolve(state, fields, &mut gate);
     state.books.gates.gated.insert((tenant.clone(), id), gate);
     for source in sources(state, fields) {
         state.books.gates.readers.insert((source, id), ());
@@ -104,12 +104,21 @@ fn create_gate(state: &mut State, id: LeaseId, fields: &Fields) {
 }
 
 /// Removes the dependencies that have ended.
-fn resolve(state: &State, Gate { awaited, failure, .. }: &mut Gate) {
+fn resolve(state: &State, fields: &Fields, Gate { awaited, failure, .. }: &mut Gate) {
     awaited.retain(|&(id, must_succeed)| {
         let Some((lease, label, Some(reason))) = state.outcome_of(id) else {
             return true;
         };
-        if must_succeed && reason != EndReason::Completed {
+        let mut must_fail = fields
+            .after_failure
+            .iter()
+            .flatten()
+            .filter_map(|id| state.outcome_of(*id));
+        let is_unmet = match reason {
+            EndReason::Completed => must_fail.any(|(other, ..)| other == lease),
+            _ => must_succeed,
+        };
+        if is_unmet {
             let label = label.cloned();
             failure.get_or_insert(GateFailure::Dependency { lease, label, reason });
         }
@@ -128,6 +137,12 @@ fn start_run(state: &mut State, template: Template, bytes: u64) {
         template.requested.lease,
         template.fields.rerun.and_then(|id| state.array(id)),
     );
+    let left_out = before
+        .zip(template.fields.rerun_tasks.as_deref())
+        .map(|(array, selection)| {
+            let unsuccessful = state.unsuccessful_tasks(array);
+            Vec::from_iter(unsuccessful.filter(|task| !selection.selects(task.index, task.end_reason)))
+        });
     let mut array = Array {
         id: before.map_or(run, |array| array.id),
         template: Arc::new(template),
@@ -150,6 +165,20 @@ fn start_run(state: &mut State, template: Template, bytes: u64) {
         bytes: before.map_or(0, |array| array.bytes) + bytes,
     };
     array.bytes += u64::from(array.unstarted()) * TASK_BYTES;
+    // These keep their results, under the run's own lease like a task that is released before it starts.
+    for task in left_out.into_iter().flatten() {
+        match task.end_reason {
+            Some(EndReason::Released) => array.cancelled += 1,
+            _ => array.failed += 1,
+        }
+        let kept = Task {
+            lease: run,
+            charged_micros: 0,
+            has_outputs: false,
+            ..task
+        };
+        state.books.gates.tasks.insert((array.id, task.index, run), kept);
+    }
     state.books.gates.members.insert(run, (array.id, None));
     state.books.gates.arrays.insert(array.id, Arc::new(array));
     find_next(state, run);
@@ -285,7 +314,7 @@ impl State {
         let awaits = |gate: &Gate| gate.awaited.binary_search_by_key(&id, |(awaited, _)| *awaited).is_ok();
         let dependents = self.gates_of(tenant).filter(|(_, gate)| awaits(gate));
         for (dependent, mut gate) in Vec::from_iter(dependents.map(|(id, gate)| (id, gate.clone()))) {
-            resolve(self, &mut gate);
+            resolve(self, self.lease_fields(dependent), &mut gate);
             self.books.gates.gated.insert((tenant.clone(), dependent), gate);
         }
     }

@@ -184,6 +184,7 @@ fn ended(state: &mut State, lease: LeaseId, reason: EndReason, record: &EventRec
         state.books.gates.ended.remove(&cursor);
         state.leases.remove(&oldest);
         state.conditions.remove(&oldest);
+        state.forget_token_of(oldest);
         state.fields.remove(&Entity::Lease(oldest));
     }
 }

@@ -181,11 +181,12 @@ impl World {
         let principal = match who.as_str() {
             "operator" => bearer(OPERATOR, Role::Operator, None),
             who if let Some(user) = who.strip_prefix('@') => {
+                // A number is that of a workload's token.
                 let token = &self
                     .machine
                     .state()
                     .access_tokens
-                    .get(&tenant_token(user))
+                    .get(&user.parse().map_or_else(|_| tenant_token(user), TokenId))
                     .ok_or("not signed in")?
                     .token;
                 bearer(token.token, token.role, token.tenant.clone())

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use holdfast_proto::id::Name;
 use holdfast_proto::topology::{NODES_MAX, Topology};
 
-use super::hostlist;
+use holdfast_slurm::hostlist;
 
 /// The names of the levels, by height. One more is left for NVLink.
 const LEVELS: [&str; 7] = ["leaf", "spine", "core", "level4", "level5", "level6", "level7"];

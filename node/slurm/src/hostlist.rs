@@ -1,13 +1,47 @@
-//! Expands Slurm's host lists, such as `gpu[01-04,07],login`.
+//! Slurm's host lists, such as `gpu[01-04,07],login`.
 
-/// Returns the names in a list, in order. Fails before expanding to more than `names_max`.
-pub(super) fn expand(list: &str, names_max: usize) -> Result<Vec<String>, String> {
-    let (mut names, mut is_in_brackets) = (Vec::new(), false);
-    let patterns = list.split(|c: char| {
+/// More names than a cluster has nodes. It bounds the memory of an expansion.
+pub const NAMES_MAX: usize = 65_536;
+
+/// Splits a list at the commas and spaces outside brackets.
+pub fn split(list: &str) -> impl Iterator<Item = &str> {
+    let mut is_in_brackets = false;
+    let items = list.split(move |c: char| {
         is_in_brackets = c == '[' || (is_in_brackets && c != ']');
         !is_in_brackets && (c == ',' || c.is_whitespace())
     });
-    for pattern in patterns.filter(|pattern| !pattern.is_empty()) {
+    items.filter(|item| !item.is_empty())
+}
+
+/// Writes names as a list that expands to them in the same order.
+pub fn compress(names: &[impl AsRef<str>]) -> String {
+    let parts = Vec::from_iter(names.iter().map(|name| {
+        let name = name.as_ref();
+        name.split_at(name.trim_end_matches(|c: char| c.is_ascii_digit()).len())
+    }));
+    let follows = |(_, one): &(&str, &str), (_, next): &(&str, &str)| {
+        let after = one.parse::<u64>().ok().and_then(|number| number.checked_add(1));
+        after.is_some_and(|after| format!("{after:0width$}", width = one.len()) == *next)
+    };
+    let is_number = |digits: &str| digits.parse::<u64>().is_ok();
+    let groups = parts.chunk_by(|one, next| one.0 == next.0 && is_number(one.1) && is_number(next.1));
+    let texts = groups.map(|group| match group {
+        [(prefix, digits)] => format!("{prefix}{digits}"),
+        _ => {
+            let ranges = group.chunk_by(follows).map(|range| match range {
+                [(_, first), .., (_, last)] => format!("{first}-{last}"),
+                single => single[0].1.to_owned(),
+            });
+            format!("{}[{}]", group[0].0, Vec::from_iter(ranges).join(","))
+        }
+    });
+    Vec::from_iter(texts).join(",")
+}
+
+/// Returns the names in a list, in order. Fails before expanding to more than `names_max`.
+pub fn expand(list: &str, names_max: usize) -> Result<Vec<String>, String> {
+    let mut names = Vec::new();
+    for pattern in split(list) {
         let expanded = expand_pattern(pattern, names_max - names.len());
         names.extend(expanded.ok_or_else(|| format!("expected at most {names_max} names, such as gpu[01-04,07]"))?);
     }
@@ -71,6 +105,21 @@ mod tests {
             ("", ""),
         ] {
             assert_eq!(expand(list, 6).map(|found| found.join(" ")), Ok(names.to_owned()));
+        }
+    }
+
+    #[test]
+    fn a_compressed_list_keeps_its_order() {
+        for list in [
+            "n1",
+            "n[1-2]",
+            "n[2,1]",
+            "gpu[08-10,7],a,b",
+            "n[9-10],m1",
+            "10.0.0.[1-3]",
+            "",
+        ] {
+            assert_eq!(compress(&expand(list, 9).unwrap()), list);
         }
     }
 

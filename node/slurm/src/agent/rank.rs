@@ -1,0 +1,219 @@
+//! The first process of each rank: it meets the others, serves `srun`, and on rank 0 runs the script.
+
+use std::fs::{self, DirBuilder, File};
+use std::io;
+use std::os::unix::fs::DirBuilderExt;
+use std::path::Path;
+use std::process::{Command, Stdio};
+use std::sync::Arc;
+use std::time::Duration;
+
+use holdfast_base::channel::{self, Channel};
+use holdfast_base::env::{Clock, OsClock};
+use holdfast_proto::slurm::{KEY_VARIABLE, RANK_VARIABLE, SlurmRank};
+use nix::libc::{SIGINT, SIGKILL, SIGTERM, SIGUSR1};
+
+use super::job::{self, Job, variable};
+use super::message::{Host, Message, Outcome, Scope};
+use super::state::{Agent, Phase};
+use super::step::StepRequest;
+use super::{on_signals, task};
+use crate::Error;
+use crate::environment::Variables;
+use crate::launch::{self, Launch};
+
+/// An allocation whose client has gone ends after this long.
+const HOLDER_TIMEOUT: Duration = Duration::from_secs(30);
+
+pub(super) fn run() -> Result<u8, Error> {
+    let mut launch = Launch::unpack(&variable::<String>(launch::VARIABLE)?)?;
+    let own: SlurmRank = serde_json::from_str(&variable::<String>(RANK_VARIABLE)?).map_err(io::Error::from)?;
+    let (key, rank): (String, u32) = (variable(KEY_VARIABLE)?, variable("HOLDFAST_RANK")?);
+    let directory = job::path("")?;
+    // An earlier attempt may have left it.
+    let _ = fs::remove_dir_all(&directory);
+    DirBuilder::new().mode(0o700).create(&directory)?;
+    let listener = channel::listen(0)?;
+    let host = Host {
+        name: own.node.clone(),
+        port: listener.local_addr()?.port(),
+        cpus: launch.cpus.get(rank as usize).copied().unwrap_or(own.cores),
+        gpus: variable("HOLDFAST_LOCAL_DEVICES")?,
+    };
+    let (hosts, mut others) = if rank == 0 {
+        lead(host, &key)?
+    } else {
+        follow(rank, host, &key)?
+    };
+    let (script, exported) = (std::mem::take(&mut launch.script), std::mem::take(&mut launch.exported));
+    let agent = Agent::new(Job::new(key.clone(), launch, &own, hosts, OsClock.wall_ms())?);
+    agent.job.save()?;
+    let (signalled, serving, waiting) = (agent.clone(), agent.clone(), agent.clone());
+    // An image may name SIGINT as its stop signal. SIGUSR1 warns of the expiry.
+    on_signals(&[SIGTERM, SIGINT, SIGUSR1], move |signal| match signal {
+        SIGUSR1 => signalled.warn(),
+        _ => signalled.stop(),
+    })?;
+    channel::accept(listener, key, move |message, channel| {
+        drop(serve(&serving, message, channel))
+    });
+    if let Some(leader) = others.pop_if(|_| rank > 0) {
+        std::thread::spawn(move || await_leader(&waiting, leader));
+    } else if script.is_empty() {
+        std::thread::spawn(move || {
+            std::thread::sleep(HOLDER_TIMEOUT);
+            waiting.change(|state| state.outcome = state.outcome.or((!state.is_held).then_some(Outcome::Code(1))));
+        });
+    } else {
+        start_script(waiting, &script, exported)?;
+    }
+    let state = agent.wait_until(|state| state.is_over());
+    for other in others.iter_mut().filter(|_| state.phase == Phase::Running) {
+        // The cluster deals with a rank that has gone.
+        let _ = other.send(&Message::Done);
+    }
+    let outcome = state.outcome.filter(|_| state.phase == Phase::Running || rank == 0);
+    let outcome = outcome.unwrap_or(Outcome::Signal(SIGTERM));
+    if let Outcome::Signal(signal) = outcome {
+        // The lease then reports the signal as the script's. The first process of a container survives this.
+        let _ = signal_hook::low_level::emulate_default_handler(signal);
+    }
+    Ok(outcome.code())
+}
+
+fn lead(own: Host, key: &str) -> io::Result<(Vec<Host>, Vec<Channel>)> {
+    let count = variable::<usize>("HOLDFAST_WORLD_SIZE")?.saturating_sub(1);
+    let mut joined = Vec::new();
+    for (message, channel) in channel::gather(variable("MASTER_PORT")?, key, count)? {
+        let Message::Join(rank, host) = message else {
+            return Err(io::ErrorKind::InvalidData.into());
+        };
+        joined.push((rank, host, channel));
+    }
+    joined.sort_by_key(|(rank, ..)| *rank);
+    let (mut hosts, mut channels) = (vec![own], Vec::new());
+    for (_, host, channel) in joined {
+        hosts.push(host);
+        channels.push(channel);
+    }
+    let roster = Message::Roster(hosts.clone());
+    channels.iter_mut().try_for_each(|channel| channel.send(&roster))?;
+    Ok((hosts, channels))
+}
+
+fn follow(rank: u32, own: Host, key: &str) -> io::Result<(Vec<Host>, Vec<Channel>)> {
+    let mut leader = Channel::join(&(variable("HOLDFAST_LEADER_HOST")?, variable("MASTER_PORT")?), key)?;
+    leader.send(&Message::Join(rank, own))?;
+    match leader.receive()? {
+        Message::Roster(hosts) => Ok((hosts, vec![leader])),
+        _ => Err(io::ErrorKind::InvalidData.into()),
+    }
+}
+
+/// If rank 0 ends without `Done`, its exit or its node's loss decides the lease's fate, and the cluster stops this rank.
+fn await_leader(agent: &Agent, mut leader: Channel) {
+    if !matches!(leader.receive(), Ok(Message::Done)) {
+        drop(agent.wait_until(|state| state.phase > Phase::Running));
+    }
+    agent.change(|state| state.outcome = Some(Outcome::Code(0)));
+}
+
+fn start_script(agent: Arc<Agent>, script: &[u8], exported: Variables) -> io::Result<()> {
+    let (job, launch) = (&agent.job, &agent.job.launch);
+    let directory = Path::new(&launch.job.directory);
+    if let Err(error) = fs::read_dir(directory) {
+        let error = job::at(directory, &error);
+        return Err(io::Error::other(format!("{error}; it must be shared with this node")));
+    }
+    let path = |pattern: &str| directory.join(job.symbols().expand(pattern));
+    let (output_path, error_path) = (path(&launch.job.output), path(&launch.job.error));
+    let output = job::open_output(&output_path, launch.appends)?;
+    let error = match launch.job.error.is_empty() || error_path == output_path {
+        true => output.try_clone()?,
+        false => job::open_output(&error_path, launch.appends)?,
+    };
+    let input = (!launch.job.input.is_empty()).then(|| path(&launch.job.input));
+    let input = input
+        .map(|path| File::open(&path).map_err(|error| job::at(&path, &error)))
+        .transpose()?;
+    eprintln!("The job's output is in {}", output_path.display());
+    let mut command = Command::new(job::create("slurm_script", script, 0o700)?);
+    command
+        .args(&launch.arguments)
+        .current_dir(directory)
+        .env_clear()
+        .envs(job.script_variables(exported));
+    command
+        .stdin(input.map_or_else(Stdio::null, Stdio::from))
+        .stdout(output)
+        .stderr(error.try_clone()?);
+    let mut log = error.try_clone()?;
+    agent.change(|state| state.log = Some(error));
+    match agent.spawn(&mut command, None) {
+        Ok(child) => {
+            let report = |agent: &Agent, outcome| agent.change(|state| state.outcome = Some(outcome));
+            std::thread::spawn(move || agent.reap(child, |outcome| report(&agent, outcome)));
+        }
+        Err(error) => {
+            let first = String::from_utf8_lossy(script.split(|byte| *byte == b'\n').next().unwrap_or_default());
+            io::Write::write_all(
+                &mut log,
+                format!("slurmstepd: error: cannot run {first}: {error}\n").as_bytes(),
+            )?;
+            agent.change(|state| state.outcome = Some(Outcome::of_failure(&error)));
+        }
+    }
+    Ok(())
+}
+
+fn serve(agent: &Arc<Agent>, message: Message, mut channel: Channel) -> io::Result<()> {
+    match message {
+        Message::Run(task) => return task::run(agent, &task, channel),
+        Message::Reserve(request) => return reserve(agent, &request, channel),
+        Message::Signal(number, scope) => agent.change(|state| state.signal(number, scope)),
+        Message::Requeued => {
+            agent.change(|state| state.is_warned = true);
+            if Job::is_stopping() {
+                agent.terminate();
+            }
+        }
+        Message::Hold => {
+            agent.change(|state| state.is_held = true);
+            let outcome = match channel.send(&Message::Done).and_then(|()| channel.receive()) {
+                Ok(Message::Exited(outcome)) => outcome,
+                _ => Outcome::Code(1),
+            };
+            agent.change(|state| state.outcome = Some(outcome));
+        }
+        _ => return Err(io::ErrorKind::InvalidData.into()),
+    }
+    channel.send(&Message::Done)
+}
+
+/// Grants a step once its resources are free, and holds them for as long as its `srun` lives.
+fn reserve(agent: &Agent, request: &StepRequest, mut channel: Channel) -> io::Result<()> {
+    let hosts = &agent.job.hosts;
+    if agent.change(|state| request.place(hosts, &state.steps).is_none()) {
+        channel.send(&Message::Busy)?;
+    }
+    let mut placed = None;
+    let mut state = agent.wait_until(|state| {
+        placed = request.place(hosts, &state.steps);
+        placed.is_some()
+    });
+    let Some(mut step) = placed else { return Ok(()) };
+    step.id = state.granted;
+    state.granted += 1;
+    state.steps.push(step.clone());
+    drop(state);
+    let ended = channel
+        .send(&Message::Granted(step.clone()))
+        .and_then(|()| channel.receive());
+    if !matches!(ended, Ok(Message::Done)) {
+        agent
+            .job
+            .broadcast(step.nodes(), &Message::Signal(SIGKILL, Scope::Step(step.id)));
+    }
+    agent.change(|state| state.steps.retain(|other| other.id != step.id));
+    channel.send(&Message::Done)
+}
