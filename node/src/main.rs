@@ -21,9 +21,12 @@ fn main() -> ExitCode {
     unsafe {
         std::env::set_var("RDMAV_ALLOW_DISASSOC_DESTROY", "1");
     }
-    let mut arguments = std::env::args_os().skip(1);
+    let mut arguments = std::env::args_os();
+    let is_link = arguments
+        .next()
+        .is_some_and(|program| holdfast_proto::slurm::command_of(&program).is_some());
     let first = arguments.next().unwrap_or_default();
-    match first.to_str() {
+    match first.to_str().filter(|_| !is_link) {
         // The supervisor forks, so it must be dispatched before any thread starts.
         Some("supervise") => holdfast_executor::command::supervise_command(&arguments.collect::<Vec<_>>()),
         Some(holdfast_ssh::tool::COMMAND) => holdfast_ssh::tool::main(&arguments.collect::<Vec<_>>()),

@@ -96,6 +96,8 @@ pub mod show;
 #[doc(hidden)]
 pub mod sign_up;
 #[doc(hidden)]
+pub mod slurm;
+#[doc(hidden)]
 pub mod ssh;
 #[doc(hidden)]
 pub mod storage;
@@ -159,6 +161,9 @@ pub fn main(node: Option<NodeCommands<'_>>) -> ExitCode {
 
 /// Parses and runs a command, and returns its exit code.
 pub fn run(arguments: Vec<OsString>, node: Option<NodeCommands<'_>>, console: &mut Console<'_>) -> u8 {
+    if let Some((name, arguments)) = slurm::direct(&arguments) {
+        return slurm::run(name, arguments, console);
+    }
     // Detect `--json` before parsing, so that usage errors are printed as JSON too.
     console.json = arguments
         .iter()
@@ -217,6 +222,7 @@ fn dispatch(command: Command, node: Option<NodeCommands<'_>>, console: &mut Cons
         Command::Fit(args) => done(runtime()?.block_on(fit::fit(*args, console))),
         Command::Experts(command) => done(runtime()?.block_on(experts::experts(command, console))),
         Command::Finetune(args) => runtime()?.block_on(finetune::finetune(*args, console)),
+        Command::Slurm(command) => command.run(console),
         Command::Ssh(command) => runtime()?.block_on(command.run(console)),
         Command::Completions { shell } => {
             let mut text = Vec::new();

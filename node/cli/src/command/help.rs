@@ -67,7 +67,10 @@ Environment:
 const GROUPS: [(&str, &str); 14] = [
     ("Sign in", "login logout context console"),
     ("Workspaces and volumes", "workspace volume"),
-    ("Run jobs", "run ps show logs why wait release lease checkpoint recipe"),
+    (
+        "Run jobs",
+        "run ps show logs why wait release lease checkpoint recipe slurm",
+    ),
     (
         "Work with a job",
         "exec cp port-forward open template secret image storage",

@@ -14,6 +14,7 @@ use holdfast_client::wire::options::LeaseOptions;
 use holdfast_proto::id::Name;
 use holdfast_proto::image::Image;
 use holdfast_proto::job::{Input, Job, Output, Volume, relative_parts, split_url};
+use holdfast_proto::restart::ExpirySignal;
 use holdfast_proto::setting::is_variable_name;
 use holdfast_proto::time::Span;
 
@@ -37,6 +38,12 @@ pub struct JobArgs {
     /// spot [default: 14s for a multi-node job, otherwise 0].
     #[arg(long, value_name = "DURATION", value_parser = duration_or_zero)]
     failover_after: Option<Span>,
+    /// Send each rank's main process a signal before the lease expires, such as USR1@5m [default time: 1m].
+    #[arg(long, value_name = "SIGNAL[@DURATION]", value_parser = expiry_signal)]
+    signal: Option<ExpirySignal>,
+    /// Give the workload a token with which it can submit and release your jobs, until it ends.
+    #[arg(long)]
+    allow_submit: bool,
     /// Send an email when the lease ends: to you, or without single sign-on to the tenant's contact.
     #[arg(long)]
     notify: bool,
@@ -59,7 +66,7 @@ pub struct JobArgs {
     /// lease or array (LEASE:PATH), which this lease then waits for; repeatable.
     #[arg(long, value_name = "SOURCE[:DESTINATION]", value_parser = input_arg)]
     input: Vec<InputArg>,
-    /// Save a file or directory that the workload writes: replicate it to another zone when the workload exits, or,
+    /// Save a file, a directory or a pattern such as 'out/*.pt' that the workload writes: replicate it to another zone when the workload exits, or,
     /// with a bucket URL, upload it every --sync-interval and at exit; repeatable.
     #[arg(long, value_name = "PATH[:s3://BUCKET/KEY]", value_parser = output_arg)]
     pub(super) output: Vec<OutputArg>,
@@ -248,6 +255,16 @@ pub(super) fn check_secrets(names: &[String]) -> Result<(), CliError> {
     Ok(())
 }
 
+/// A bare number is in seconds, as in Slurm.
+fn expiry_signal(text: &str) -> Result<ExpirySignal, String> {
+    let (signal, before) = text.split_once('@').unwrap_or((text, "60"));
+    let before = before
+        .parse::<u32>()
+        .map(|seconds| Span::seconds(seconds.into()))
+        .or_else(|_| duration::parse(before))?;
+    Ok(ExpirySignal::new(signal.parse()?, before))
+}
+
 pub(super) fn duration_or_zero(text: &str) -> Result<Span, String> {
     match text.trim() {
         "0" => Ok(Span(0)),
@@ -287,6 +304,7 @@ impl JobArgs {
             options.matrix = Some(spec.matrix).filter(|matrix| !matrix.is_empty());
         }
         options.from_workspace.clone_from(&self.workspace);
+        (options.expiry_signal, options.allow_submit) = (self.signal, self.allow_submit.then_some(true));
         options.notify = self.notify.then_some(true);
         options.stall_ms = self.stall.map(|timeout| timeout.0);
         options.failover_after_ms = self.failover_after.map(|wait| wait.0);

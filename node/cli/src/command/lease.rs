@@ -194,7 +194,7 @@ pub(super) fn assignment(text: &str) -> Result<(String, String), String> {
 }
 
 impl LeaseArgs {
-    async fn options(&self, client: &Client) -> Result<LeaseOptions, CliError> {
+    pub(super) async fn options(&self, client: &Client, console: &Console<'_>) -> Result<LeaseOptions, CliError> {
         if self.command.is_empty() && self.kind != KindArg::Session && self.job.image.is_none() {
             return Err(CliError::Usage(NO_COMMAND.to_owned()));
         }
@@ -204,6 +204,7 @@ impl LeaseArgs {
                 "an array consists of batch jobs; omit --kind".to_owned(),
             ));
         }
+        options.begin_ms = self.job.sweep.begin_ms(console)?;
         self.links.apply(&mut options);
         self.job
             .resolve(self.shape.place.tenant.as_ref(), &mut options, client)
@@ -308,7 +309,7 @@ async fn create_and_attach(
     let (is_gated, tasks) = (args.job.is_gated(), args.job.sweep.spec()?.map(|spec| spec.count()));
     let (archive, quiet) = (args.job.archive(), run.as_ref().map_or(args.job.quiet, |run| run.quiet));
     let (optional_models, fp64) = (args.shape.place.optional_models(), args.shape.place.fp64);
-    let lease_options = args.options(client).await?;
+    let lease_options = args.options(client, console).await?;
     let mut request = args.into_request(console)?;
     // An interactive command runs through `exec`, which gives it a terminal. The workload itself is an idle shell that
     // keeps the lease alive.

@@ -12,6 +12,7 @@ use holdfast_client::wire::array::TaskView;
 use holdfast_client::wire::lease::{LeaseList, LeaseView};
 use holdfast_client::wire::page::Page;
 use holdfast_client::wire::workspace::VolumeView;
+use holdfast_proto::array::ArraySpec;
 use holdfast_proto::id::{LeaseId, Name};
 
 use self::caller::Caller;
@@ -88,6 +89,34 @@ pub fn parse(text: &str) -> Result<LeaseRef, String> {
         let (array, index) = split_task(text).ok_or(error)?;
         array.task(index)
     })
+}
+
+/// A lease, or some tasks of an array.
+#[derive(Debug, Clone)]
+pub(super) struct Selection {
+    pub(super) lease: LeaseRef,
+    pub(super) tasks: Option<ArraySpec>,
+}
+
+impl Selection {
+    /// Also accepts `lr[3-9,12]` and `lr_[3-9,12]`.
+    pub(super) fn parse(text: &str) -> Result<Self, String> {
+        let (lease, tasks) = match (
+            parse(text),
+            text.strip_suffix(']').and_then(|rest| rest.split_once('[')),
+        ) {
+            (_, Some((array, tasks))) if array.ends_with('_') || tasks.parse::<u32>().is_err() => (
+                parse(array.strip_suffix('_').unwrap_or(array)),
+                Some(Self::indexes(tasks)?),
+            ),
+            (lease, _) => (lease, None),
+        };
+        Ok(Self { lease: lease?, tasks })
+    }
+
+    pub(super) fn indexes(text: &str) -> Result<ArraySpec, String> {
+        ArraySpec::parse(text, Vec::new()).map_err(|error| error.to_string())
+    }
 }
 
 /// Splits `lr[3]` or `lr_3`.

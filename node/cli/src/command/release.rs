@@ -1,44 +1,142 @@
 //! `holdfast release`.
 
+use std::collections::BTreeMap;
+
 use clap::Args;
+use futures_util::{StreamExt, TryStreamExt, stream};
 use holdfast_client::wire::cluster::Applied;
 use holdfast_client::wire::service::ServiceView;
+use holdfast_client::wire::slurm::SlurmJobView;
 use holdfast_client::{Client, ClientError};
-use holdfast_proto::id::Name;
+use holdfast_proto::array::ArraySpec;
+use holdfast_proto::id::{LeaseId, Name};
 use holdfast_proto::lease::LeaseKind;
+use holdfast_slurm::report::indexes;
 use reqwest::Method;
 use serde_json::json;
 
-use super::array;
 use super::error::{CliError, code};
-use super::lease_ref::{self, LeaseRef, LeaseTarget};
+use super::lease_ref::{LeaseRef, LeaseTarget, Selection};
 use super::show::{self, ShowArgs};
 use super::terminal::Console;
+use super::{array, slurm};
 
 /// The leases to release.
 #[derive(Debug, Args)]
 pub struct ReleaseArgs {
-    /// Lease IDs, such as lease-12, or names set with `lease create --name`.
-    #[arg(value_name = "LEASE", value_parser = lease_ref::parse, required = true)]
-    leases: Vec<LeaseRef>,
+    /// Lease IDs, such as lease-12, names set with `lease create --name`, or tasks, such as 'lr[10-19]'.
+    #[arg(value_name = "LEASE", value_parser = Selection::parse, required_unless_present = "all")]
+    leases: Vec<Selection>,
+    /// Select these tasks of an array, such as 3 or 10-19,25.
+    #[arg(long, alias = "tasks", value_name = "INDEXES", value_parser = Selection::indexes, requires = "leases")]
+    task: Option<ArraySpec>,
+    /// Release all your jobs and arrays; workspaces, sessions and services stay.
+    #[arg(long, conflicts_with_all = ["leases", "task"])]
+    all: bool,
+}
+
+/// Requests in flight while many jobs are released.
+const PARALLEL_MAX: usize = 16;
+
+/// Releases the `chosen` among the `live` jobs and tasks. An array that is chosen whole takes one request.
+pub(super) async fn jobs(chosen: &[SlurmJobView], live: &[SlurmJobView], client: &Client) -> Result<(), CliError> {
+    let mut spared = BTreeMap::<u64, isize>::new();
+    for (sign, job) in live
+        .iter()
+        .map(|job| (1, job))
+        .chain(chosen.iter().map(|job| (-1, job)))
+    {
+        *spared.entry(job.array.unwrap_or(job.id)).or_default() += sign * indexes(job).len().cast_signed();
+    }
+    // Pending ones go first, latest first, or they would start in place of the others.
+    for is_pending in [true, false] {
+        let mut paths = Vec::new();
+        for job in chosen.iter().rev().filter(|job| (job.state == "PENDING") == is_pending) {
+            let lease = LeaseId::from_index(job.array.unwrap_or(job.id));
+            match spared.get(&lease.index) {
+                Some(0) => paths.extend(spared.remove(&lease.index).map(|_| format!("/v1/leases/{lease}"))),
+                Some(_) => paths.extend(
+                    indexes(job)
+                        .iter()
+                        .map(|index| format!("/v1/leases/{lease}/tasks/{index}")),
+                ),
+                None => {}
+            }
+        }
+        let delete = async |path: String| match client.command::<Applied>(Method::DELETE, &path, &json!({})).await {
+            // It has ended meanwhile.
+            Err(error) if error.problem().is_some_and(|problem| problem.status == 409) => Ok(()),
+            done => done.map(drop),
+        };
+        stream::iter(paths)
+            .map(Ok)
+            .try_for_each_concurrent(PARALLEL_MAX, &delete)
+            .await?;
+    }
+    Ok(())
+}
+
+/// Releases the caller's jobs, or the live tasks in a range.
+async fn many(
+    range: Option<(&LeaseRef, ArraySpec)>,
+    client: &Client,
+    console: &mut Console<'_>,
+) -> Result<(), CliError> {
+    let (chosen, live) = match range {
+        None => slurm::own_jobs(client, console).await.map(|own| (own.clone(), own))?,
+        Some((which, tasks)) => {
+            let array = which.find(client).await?;
+            let view = array::lookup(array, client).await?.and_then(|view| view.array);
+            let first = view.and_then(|view| view.runs.first().copied());
+            let first = first.ok_or_else(|| CliError::LeaseUnknown(format!("{which} is not an array")))?;
+            slurm::live_tasks(first, tasks, client, console).await?
+        }
+    };
+    jobs(&chosen, &live, client).await?;
+    let count: usize = chosen.iter().map(|job| indexes(job).len().max(1)).sum();
+    console.show(&json!({ "released": count }), |_, _| match count {
+        0 => "nothing to release".to_owned(),
+        1 => "1 job released; if it was running, time used is billed".to_owned(),
+        _ => format!("{count} jobs released; any running workloads are being stopped, and time used is billed"),
+    })
 }
 
 /// Releases every lease that it can, and returns the exit code of the first failure.
 pub(super) async fn release(args: ReleaseArgs, client: &Client, console: &mut Console<'_>) -> Result<u8, CliError> {
-    if let [lease] = &args.leases[..] {
+    let (mut leases, mut ranges) = (Vec::new(), Vec::from_iter(args.all.then_some(None)));
+    for Selection { lease, tasks } in &args.leases {
+        match tasks.clone().or(args.task.clone()) {
+            None => leases.push(lease.clone()),
+            Some(one) if one.count() == 1 => {
+                let task = one
+                    .indexes_from(0)
+                    .map(|index| lease.task(index).map_err(CliError::Usage));
+                leases.extend(task.collect::<Result<Vec<_>, _>>()?);
+            }
+            Some(tasks) => ranges.push(Some((lease, tasks))),
+        }
+    }
+    for range in ranges {
+        many(range, client, console).await?;
+    }
+    each(&leases, client, console).await
+}
+
+async fn each(leases: &[LeaseRef], client: &Client, console: &mut Console<'_>) -> Result<u8, CliError> {
+    if let [lease] = leases {
         show::release(ShowArgs { lease: lease.clone() }, client, console).await?;
         return Ok(code::DONE);
     }
     // Look all names up first: a release changes what a name refers to.
     let mut found: Vec<Result<LeaseTarget, CliError>> = Vec::new();
-    for which in &args.leases {
+    for which in leases {
         match which.locate(client).await {
             Err(error) if is_unreachable(&error) => return Err(error),
             result => found.push(result),
         }
     }
     let (mut seen, mut failure) = (std::collections::BTreeSet::new(), None);
-    for (which, found) in args.leases.iter().zip(found) {
+    for (which, found) in leases.iter().zip(found) {
         let released = match found {
             Ok(lease) if !seen.insert(lease.to_string()) => continue,
             Ok(lease) => request(&lease, client, console).await.map(|done| (lease, done)),

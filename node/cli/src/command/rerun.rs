@@ -1,30 +1,40 @@
-//! `holdfast lease rerun`: runs the tasks of an array that did not succeed.
+//! `holdfast lease rerun`: runs an ended job again, or the tasks of an array that did not succeed.
 
 use std::collections::BTreeMap;
 use std::num::NonZeroU32;
 
 use clap::Args;
+use futures_util::TryStreamExt;
 use holdfast_base::duration;
 use holdfast_client::Client;
-use holdfast_client::wire::lease::{LeaseAccepted, LeaseView, Quote};
+use holdfast_client::wire::array::{TaskStatus, TaskView};
+use holdfast_client::wire::lease::{LeaseAccepted, LeaseOrder, LeaseView, Quote};
+use holdfast_proto::array::ArraySpec;
 use holdfast_proto::time::Span;
 use reqwest::Method;
 use serde_json::json;
 
+use super::attach::{Options, attach_with};
 use super::error::{CliError, code};
 use super::interrupt::{Interrupts, interrupted};
 use super::job::sweep::suggest_less;
-use super::lease_ref::{self, LeaseRef};
+use super::lease_ref::{LeaseTarget, Selection};
 use super::terminal::Console;
 use super::upload::Upload;
-use super::{amount, lease, quote, wait};
+use super::{amount, array, lease, quote, wait};
 
-/// An array, and the terms that change.
+/// A job or an array, and the terms that change.
 #[derive(Debug, Args)]
 pub struct RerunArgs {
-    /// The ID or name of an array that has ended.
-    #[arg(value_parser = |text: &str| lease_ref::parse(text).map(ArrayName))]
-    array: ArrayName,
+    /// The ID or name of a job or an array that has ended, or tasks such as 'lr[10-19]'.
+    #[arg(value_name = "LEASE", value_parser = Selection::parse)]
+    source: Selection,
+    /// Rerun only these tasks, such as 3 or 10-19,25, as far as they have not succeeded.
+    #[arg(long, alias = "tasks", value_name = "INDEXES", value_parser = Selection::indexes)]
+    task: Option<ArraySpec>,
+    /// Rerun only the tasks that failed, and none that was cancelled.
+    #[arg(long)]
+    failed: bool,
     /// Duration of each task [default: unchanged].
     #[arg(long = "for", value_name = "DURATION", value_parser = duration::parse)]
     length: Option<Span>,
@@ -43,7 +53,7 @@ pub struct RerunArgs {
     /// Start each task over, instead of resuming from its last checkpoint.
     #[arg(long)]
     fresh: bool,
-    /// Upload the current directory in place of the array's code.
+    /// Upload the current directory in place of its code.
     #[arg(long)]
     upload: bool,
     /// Accept the price without confirmation.
@@ -57,9 +67,48 @@ pub struct RerunArgs {
     quiet: bool,
 }
 
-/// A newtype, because commands with a plain `LeaseRef` argument get a `--task` flag.
-#[derive(Debug, Clone)]
-struct ArrayName(LeaseRef);
+/// Returns the job or the array, and the chosen tasks.
+async fn find(args: &RerunArgs, client: &Client) -> Result<(LeaseView, Option<ArraySpec>), CliError> {
+    let view = async |lease| {
+        client
+            .get::<LeaseView>(&format!("/v1/leases/{lease}"))
+            .await
+            .map(|shown| shown.body)
+    };
+    let (array, index) = match args.source.lease.locate(client).await? {
+        LeaseTarget::Task(array, task) => (array, task.index),
+        LeaseTarget::Lease(lease) => match view(lease).await? {
+            LeaseView { task: Some(task), .. } => (task.array, task.index),
+            whole => return Ok((whole, args.source.tasks.clone().or(args.task.clone()))),
+        },
+    };
+    Ok((
+        view(array).await?,
+        Some(Selection::indexes(&index.to_string()).map_err(CliError::Usage)?),
+    ))
+}
+
+/// Counts the tasks that a rerun of an array repeats.
+async fn count(
+    view: &LeaseView,
+    tasks: Option<&ArraySpec>,
+    failed: bool,
+    client: &Client,
+) -> Result<Option<u32>, CliError> {
+    let Some(progress) = view.array.as_ref().map(|array| &array.progress) else {
+        return Ok(None);
+    };
+    let Some(chosen) = tasks else {
+        return Ok(Some(if failed {
+            progress.failed
+        } else {
+            progress.tasks - progress.succeeded
+        }));
+    };
+    let repeats = |status| status == TaskStatus::Failed || (status == TaskStatus::Cancelled && !failed);
+    let add = async |count, task: TaskView| Ok(count + u32::from(chosen.contains(task.index) && repeats(task.status)));
+    array::tasks(view.id, false, client).try_fold(0, add).await.map(Some)
+}
 
 fn limit(text: &str) -> Result<NonZeroU32, &'static str> {
     text.trim_start_matches('%')
@@ -71,22 +120,9 @@ pub(super) async fn rerun(args: RerunArgs, client: &Client, console: &mut Consol
     if args.cap == Some(0) {
         return Err(CliError::Usage("--cap must be greater than 0".to_owned()));
     }
-    let ArrayName(name) = &args.array;
-    let view: LeaseView = client
-        .get(&format!("/v1/leases/{}", name.find(client).await?))
-        .await?
-        .body;
-    let Some(array) = &view.array else {
-        return Err(CliError::NotTaken(match view.task {
-            Some(task) => format!(
-                "{name} is one task; `holdfast lease rerun {}` runs all that did not succeed",
-                task.array
-            ),
-            None => format!("{name} is not an array; submit it again with `holdfast run`"),
-        }));
-    };
+    let (view, tasks) = find(&args, client).await?;
     let path = format!("/v1/leases/{}/rerun", view.id);
-    let environment: BTreeMap<_, _> = args.env.into_iter().collect();
+    let environment: BTreeMap<_, _> = args.env.iter().cloned().collect();
     let mut body = json!({
         "duration_ms": args.length.map(|span| span.0),
         "cap_micros": args.cap,
@@ -95,19 +131,28 @@ pub(super) async fn rerun(args: RerunArgs, client: &Client, console: &mut Consol
         "environment": environment,
         "fresh": args.fresh,
     });
+    // Older nodes reject these fields even if they are unset.
+    if let Some(tasks) = &tasks {
+        body["tasks"] = json!(tasks.to_string());
+    }
+    if args.failed {
+        body["failed"] = json!(true);
+    }
     let quoted = client.query(&format!("{path}/quote"), &body).await;
     let quote: Quote = quoted.map_err(|error| suggest_less(error.into()))?.body;
     let project = args.upload.then(|| project(&view, console)).transpose()?;
     if !(args.yes && args.quiet) {
-        let tasks = array.progress.tasks - array.progress.succeeded;
+        let count = count(&view, tasks.as_ref(), args.failed, client).await?;
         let (devices, length) = (
             view.devices_max.unwrap_or(view.devices_min),
             args.length.unwrap_or(Span(view.duration_ms)),
         );
-        quote::priced_tasks(&quote, tasks, devices, length)
-            .iter()
-            .for_each(|line| console.note(line));
-        super::array::warn::funds(&quote, Some(&view.tenant), client, console).await;
+        let lines = match count {
+            Some(count) => quote::priced_tasks(&quote, count, devices, length),
+            None => quote::priced(&quote, &LeaseOrder::new(devices, length.0, Vec::new())),
+        };
+        lines.iter().for_each(|line| console.note(line));
+        array::warn::funds(&quote, Some(&view.tenant), client, console).await;
     }
     if !args.yes {
         lease::require_terminal(console)?;
@@ -126,6 +171,14 @@ pub(super) async fn rerun(args: RerunArgs, client: &Client, console: &mut Consol
     }
     match args.detach {
         true => Ok(code::DONE),
+        false if view.array.is_none() => {
+            let options = Options {
+                split: view.job.is_some_and(|job| job.split_output),
+                stdin: false,
+                quiet: args.quiet,
+            };
+            attach_with(accepted.lease, options, client, console, &mut interrupts).await
+        }
         false => wait::attach(accepted.lease, args.quiet, client, console, &mut interrupts).await,
     }
 }

@@ -3,6 +3,7 @@
 mod sweep;
 
 use std::ffi::OsString;
+use std::io::Read;
 use std::path::PathBuf;
 
 use clap::parser::ValueSource;
@@ -17,6 +18,9 @@ use super::job::text::{self, scalar};
 use super::lease::{self, LeaseArgs, Run};
 use super::terminal::Console;
 use super::upload::Upload;
+
+/// How much of a script is searched for directives.
+const HEADER_BYTES_MAX: u64 = 64 << 10;
 
 #[doc(hidden)]
 pub const RUN_HELP: &str = "\
@@ -75,6 +79,7 @@ pub(super) async fn run(mut args: RunArgs, client: &Client, console: &mut Consol
         .first()
         .and_then(|program| program.rsplit('/').next());
     args.lease.job.mpi |= matches!(program, Some("mpirun" | "mpiexec"));
+    warn_of_directives(&args.lease.command, console);
     // Before the prompt, so that an oversized directory is rejected at once.
     let project = args.project(console)?.inspect(|project| project.warn(console));
     if let Some(workspace) = args
@@ -104,6 +109,34 @@ pub(super) async fn run(mut args: RunArgs, client: &Client, console: &mut Consol
     lease::submit(args.lease, Some(run), client, console)
         .await
         .map(|(_, code)| code)
+}
+
+/// Looks at the program, and at its first argument in case it is a shell.
+fn warn_of_directives(command: &[String], console: &mut Console<'_>) {
+    let has_directives = |path: &&String| {
+        let (mut head, file) = (
+            Vec::new(),
+            Some(path).filter(|path| std::path::Path::new(path).is_file()),
+        );
+        let read = file.and_then(|path| {
+            std::fs::File::open(path)
+                .ok()?
+                .take(HEADER_BYTES_MAX)
+                .read_to_end(&mut head)
+                .ok()
+        });
+        read.is_some() && holdfast_slurm::script::has_directives(&head)
+    };
+    if let Some(script) = command
+        .iter()
+        .filter(|word| !word.starts_with('-'))
+        .take(2)
+        .find(has_directives)
+    {
+        console.note(&format!(
+            "warning: `holdfast run` ignores the #SBATCH lines of {script}; `holdfast slurm sbatch` reads them"
+        ));
+    }
 }
 
 /// Adds the options of a job file to the command line, so that one parser checks both. Other commands pass unchanged.

@@ -80,10 +80,21 @@ pub async fn leases(args: LeasesArgs, client: &Client, console: &mut Console<'_>
     leases::list(args.into(), client, console).await
 }
 
+/// What a list of ended leases also shows, and before which column.
+const USAGE: [&str; 2] = ["elapsed", "peak memory"];
+const USAGE_COLUMN: usize = 7;
+
+fn usage(lease: &LeaseView) -> [(&'static str, String); 2] {
+    let memory = lease.peak_memory_mib.map(|mib| render::size(u64::from(mib) << 20));
+    [(USAGE[0], lease.elapsed_ms.map(render::duration)), (USAGE[1], memory)]
+        .map(|(name, text)| (name, text.unwrap_or_default()))
+}
+
 /// Renders leases as a table.
 pub fn table(console: &Console<'_>, leases: &[LeaseView]) -> String {
+    let shows_usage = !leases.is_empty() && leases.iter().all(has_ended);
     let rows = leases.iter().map(|lease| {
-        vec![
+        let mut row = vec![
             lease.id.to_string(),
             lease.tenant.to_string(),
             match (&lease.ended_because, &lease.array) {
@@ -96,13 +107,20 @@ pub fn table(console: &Console<'_>, leases: &[LeaseView]) -> String {
             format_cost(lease),
             lease.label.as_ref().map(Name::to_string).unwrap_or_default(),
             format_workload(lease),
-        ]
+        ];
+        row.splice(
+            USAGE_COLUMN..USAGE_COLUMN,
+            usage(lease).into_iter().filter(|_| shows_usage).map(|(_, text)| text),
+        );
+        row
     });
+    let mut head = vec![
+        "lease", "tenant", "status", "devices", "on", "charged", "name", "command",
+    ];
+    head.splice(USAGE_COLUMN..USAGE_COLUMN, USAGE.into_iter().filter(|_| shows_usage));
     render::owned_table(
         console.width,
-        &[
-            "lease", "tenant", "status", "devices", "on", "charged", "name", "command",
-        ],
+        &head,
         rows,
         leases
             .iter()
@@ -396,6 +414,7 @@ pub(super) fn describe(console: &Console<'_>, shown: &LeaseWithNotice, task_rows
             &array::show::rows(lease),
             task_rows,
             &rows,
+            &usage(lease),
             &health_rows(console, lease),
             &super::job::rows(lease),
         ]

@@ -206,7 +206,7 @@ pub enum Command {
     ReleaseLeases(release::ReleaseArgs),
     /// Wait until leases, arrays or tasks have ended.
     Wait(wait::WaitArgs),
-    /// Run the tasks of an array that did not succeed again.
+    /// Run an ended job again, or the tasks of an array that did not succeed.
     Rerun(rerun::RerunArgs),
     /// Extend a lease.
     #[command(visible_alias = "extend")]
@@ -265,6 +265,9 @@ pub enum Command {
     /// Name a mounted file system that holds shared volumes (operator).
     #[command(subcommand)]
     SharedRoot(super::shared_root::SharedRootCommand),
+    /// Use Slurm's commands, such as sbatch and squeue.
+    #[command(subcommand)]
+    Slurm(super::slurm::SlurmCommand),
     /// Describe the network, so that a job's nodes share a switch.
     #[command(subcommand)]
     Topology(topology::TopologyCommand),

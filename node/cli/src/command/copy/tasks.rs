@@ -9,6 +9,7 @@ use holdfast_base::tree::{local_path, top_name};
 use holdfast_client::wire::array::{TaskStatus, TaskView};
 use holdfast_client::wire::job::CopyReport;
 use holdfast_client::{Client, ClientError};
+use holdfast_proto::array::MATRIX_FILE;
 use holdfast_proto::id::LeaseId;
 use serde_json::{Value, json};
 
@@ -104,7 +105,15 @@ async fn copy(
     };
     match unpack(&files_url(lease, args.rank, path), &target, write, client, |_| Ok(())).await {
         Ok(Some(report)) if report.incomplete => Ok(Err(report.missing.join("; "))),
-        Ok(report) => Ok(Ok(report.unwrap_or_default())),
+        Ok(report) => {
+            if !task.variables.is_empty() && target.is_dir() {
+                let file = target.join(MATRIX_FILE);
+                // The copy may have brought a link of that name.
+                let _ = std::fs::remove_file(&file);
+                std::fs::write(&file, format!("{}\n", json!(task.variables))).map_err(CliError::at(&file))?;
+            }
+            Ok(Ok(report.unwrap_or_default()))
+        }
         Err(error) if error.exit_code() == code::NO_PERMISSION => Err(error),
         Err(CliError::Client(error @ (ClientError::Refused { .. } | ClientError::Garbled { .. }))) => {
             Ok(Err(error.to_string()))

@@ -10,7 +10,7 @@ const HEADINGS: [(&str, &str); 10] = [
     ),
     (
         "Environment",
-        "image entrypoint args env env-file secret folder kind mpi bitstream",
+        "image entrypoint args env env-file secret allow-submit folder kind mpi bitstream",
     ),
     (
         "Files",
@@ -27,13 +27,16 @@ const HEADINGS: [(&str, &str); 10] = [
     ("Cost", "cap plan spot max-price reservation tenant"),
     (
         "Scheduling and arrays",
-        "priority no-borrow start-by wait-for-quota after after-any array matrix",
+        "priority no-borrow begin start-by wait-for-quota after after-any array matrix",
     ),
     (
         "Checkpoints",
         "checkpoints checkpoint-dir keep-checkpoints resume-from checkpoint-mirror",
     ),
-    ("Failure handling", "retries stall failover-after isolation grace"),
+    (
+        "Failure handling",
+        "retries stall failover-after isolation grace signal",
+    ),
     ("Ports", "port public-port template"),
 ];
 

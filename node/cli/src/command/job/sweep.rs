@@ -1,6 +1,7 @@
 //! The flags for arrays, dependencies and inputs from other leases.
 
 use clap::Args;
+use holdfast_base::moment::{self, Moment};
 use holdfast_client::wire::options::LeaseOptions;
 use holdfast_client::wire::session::Session;
 use holdfast_client::{Client, ClientError};
@@ -11,6 +12,7 @@ use holdfast_proto::id::Name;
 use super::{InputArg, JobArgs, matrix};
 use crate::command::error::CliError;
 use crate::command::lease_ref::{self, LeaseRef};
+use crate::command::terminal::Console;
 
 /// How many tasks run, and when.
 #[derive(Debug, Args)]
@@ -29,8 +31,11 @@ pub(in crate::command) struct SweepArgs {
     /// Start only after all of these leases or arrays have ended, whatever their outcome.
     #[arg(long, value_name = "LEASE", value_delimiter = ',', value_parser = dependency)]
     after_any: Vec<LeaseRef>,
-    /// Queue the lease if too little of the tenant's quota is free, instead of rejecting it; implied by an array or a
-    /// dependency.
+    /// Wait, unbilled, until this time: 18:00, 6pm, '2027-01-15 18:00', or a delay such as 2h.
+    #[arg(long, value_name = "WHEN", value_parser = begin)]
+    begin: Option<Moment>,
+    /// Queue the lease if too little of the tenant's quota is free, instead of rejecting it; implied by an array, a
+    /// dependency or --begin.
     #[arg(long)]
     wait_for_quota: bool,
 }
@@ -43,11 +48,25 @@ fn indexes(text: &str) -> Result<String, String> {
     Ok(text.to_owned())
 }
 
+/// Also accepts Slurm's `now+2hours`.
+fn begin(text: &str) -> Result<Moment, String> {
+    moment::parse(text.strip_prefix("now+").unwrap_or(text))
+}
+
 fn dependency(text: &str) -> Result<LeaseRef, String> {
     lease_ref::parse(text.trim())
 }
 
 impl SweepArgs {
+    pub(in crate::command) fn begin_ms(&self, console: &Console<'_>) -> Result<Option<u64>, CliError> {
+        let at = self
+            .begin
+            .as_ref()
+            .map(|begin| begin.ms(console.clock.wall_ms(), &console.zone));
+        at.map(|at| at.ok_or_else(|| CliError::Usage("--begin is out of range".to_owned())))
+            .transpose()
+    }
+
     /// Returns the array, if the flags describe one.
     pub(in crate::command) fn spec(&self) -> Result<Option<ArraySpec>, CliError> {
         if self.array.is_none() && self.matrix.is_empty() {
@@ -71,7 +90,11 @@ impl JobArgs {
     /// Whether the lease waits for quota, and perhaps for other leases.
     pub(in crate::command) fn is_gated(&self) -> bool {
         let sweep = &self.sweep;
-        sweep.wait_for_quota || sweep.array.is_some() || !sweep.matrix.is_empty() || self.dependency_count() > 0
+        sweep.wait_for_quota
+            || sweep.begin.is_some()
+            || sweep.array.is_some()
+            || !sweep.matrix.is_empty()
+            || self.dependency_count() > 0
     }
 
     fn dependency_count(&self) -> usize {

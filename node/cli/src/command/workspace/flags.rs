@@ -88,6 +88,9 @@ pub(super) struct StartFlags {
     /// Mount a volume, or a host directory that the operator shares; repeatable.
     #[arg(long, short, value_name = "NAME:PATH[:ro]", value_parser = job::volume)]
     volume: Vec<Volume>,
+    /// Give it a token with which sbatch and holdfast in it can submit and release your jobs.
+    #[arg(long)]
+    allow_submit: bool,
     #[command(flatten)]
     links: LinkArgs,
     /// Accept the price without confirmation.
@@ -146,6 +149,7 @@ impl StartFlags {
         let mut fields = given.as_object().cloned().unwrap_or_default();
         fields.retain(|_, value| ![Value::Null, json!([]), json!({})].contains(value));
         self.links.apply(&mut options);
+        options.allow_submit = self.allow_submit.then_some(true);
         options.failover_after_ms = self.failover_after.map(|wait| wait.0);
         options.on_node_loss = self.on_node_loss.map(|action| match action {
             NodeLossArg::Restart => OnNodeLoss::Restart,
@@ -169,6 +173,7 @@ pub(super) enum ResettableOption {
     FailoverAfter,
     OnNodeLoss,
     Plan,
+    AllowSubmit,
 }
 
 impl ResettableOption {
@@ -190,6 +195,7 @@ impl ResettableOption {
             Self::Command => (None, vec!["command"]),
             Self::FailoverAfter => (None, vec!["failover_after_ms"]),
             Self::Plan => (None, vec!["plan", "spot_ceiling_micros"]),
+            Self::AllowSubmit => (None, vec!["allow_submit"]),
             Self::OnNodeLoss => (None, vec!["on_node_loss"]),
         };
         let fields = match parent {
