@@ -4,19 +4,20 @@ import os
 import signal
 import subprocess
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
 from cluster import Arg, Cluster, Machine, wait
 from lab import SWITCH, Lab, lab
-from tenancy import await_sandboxes, configure
+from tenancy import GPUS, await_sandboxes, configure
 
 # Sandboxes without an image see this path, as they would on a real node.
 MOUNT = "/mnt/lab"
 HOST_PATH = f"{MOUNT}/datasets"
 # Without one, any program that reaches the master could mount the file system.
 PASSWORD = "only-for-nodes"
+VOTERS = 3
 QUOTA_COMMAND = """#!/bin/sh
 set -e
 if [ "$2" = 0 ]; then mfsdelquota -L "$1"; else mfssetquota -L "$2" "$1"; fi >/dev/null
@@ -100,8 +101,12 @@ class MooseFS:
 
 
 @contextmanager
-def shared_cluster(nodes: int = 3) -> Iterator[tuple[Cluster, MooseFS]]:
-    """A cluster whose nodes have the shared root `lab` and a writable host path, both on one MooseFS."""
+def shared_cluster(gpus: Sequence[int] = (GPUS,) * 3, paths: Sequence[str] = ()) -> Iterator[tuple[Cluster, MooseFS]]:
+    """A cluster whose nodes have the shared root `lab` and a writable host path, both on one MooseFS.
+
+    `gpus` is the number on each node. Those after the voters are workers. `paths` are further host paths.
+    """
+    nodes = len(gpus)
     with lab() as network, Cluster() as cluster:
         files = MooseFS(network)
         machines = [files.machine() for _ in range(nodes)]
@@ -111,11 +116,14 @@ def shared_cluster(nodes: int = 3) -> Iterator[tuple[Cluster, MooseFS]]:
         flags = configure(cluster, workloads="snapshot_interval_ms = 1000")
         config = cluster.root / "holdfast.toml"
         entry = f'volumes = [{{ path = "{HOST_PATH}", writable = true }},'
+        entry += "".join(f'{{ path = "{path}" }},' for path in paths)
         config.write_text(config.read_text().replace("volumes = [", entry))
-        for machine in machines:
-            cluster.add(*flags, machine=machine).serve_flags = flags
+        for index, (machine, count) in enumerate(zip(machines, gpus, strict=True)):
+            own = [*flags[:2], *(["--simulate", f"{count}xh100"] if count else [])]
+            role = "replica" if index < VOTERS else "worker"
+            cluster.add(*own, machine=machine, role=role, gpus=count > 0).serve_flags = own
         await_sandboxes(cluster)
-        wait(lambda: sum(node["voter"] for node in cluster.view().values()) == (nodes - 1) | 1, "the voters")
+        wait(lambda: sum(node["voter"] for node in cluster.view().values()) == VOTERS, "the voters")
         wait(lambda: cluster.cli("shared-root", "create", "lab", MOUNT).returncode == 0, "the shared root")
         await_offers(cluster, nodes)
         try:

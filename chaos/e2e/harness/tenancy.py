@@ -1,5 +1,6 @@
 """A cluster with sandboxed (untrusted) tenants, for the containers suite."""
 
+import copy
 import json
 import os
 import stat
@@ -68,6 +69,16 @@ class Tenant:
         result = self.cli("exec", lease, "touch", "finish")
         if result.returncode not in (0, 137):
             raise RuntimeError(f"exec exited with {result.returncode}: {result.stderr!r}")
+
+
+def member(admin: Tenant, name: str) -> Tenant:
+    """Adds a member to a tenant, and returns it as a client."""
+    user = copy.copy(admin)
+    admin.cluster.http("PUT", f"/v1/members/{name}", {}, token=admin.token)
+    user.token = json.loads(admin.cluster.http("POST", f"/v1/members/{name}/tokens", {}, token=admin.token)[1])["token"]
+    user.env = admin.env | {"HOLDFAST_TOKEN": user.token}
+    user.project = Path(tempfile.mkdtemp(dir=admin.cluster.root))
+    return user
 
 
 def run_args(script: str, *flags: Arg, gpus: str = "1xh100") -> list[Arg]:

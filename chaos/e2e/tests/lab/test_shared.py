@@ -8,8 +8,7 @@ import pytest
 
 from cluster import wait
 from moosefs import HOST_PATH, MOUNT, await_offers, shared_cluster
-from neighbourhood import member
-from tenancy import Tenant, run_args
+from tenancy import Tenant, member, run_args
 
 DATA = ("--volume", "data:/data")
 

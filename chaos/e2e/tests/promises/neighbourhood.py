@@ -1,11 +1,9 @@
 """The Neighbours oracle's node, what it measures there from outside, and the tenant that must not notice the others."""
 
-import copy
 import json
 import os
 import re
 import resource
-import tempfile
 import threading
 import time
 from collections.abc import Iterator
@@ -106,11 +104,3 @@ def neighbourhood(memory_mib_max: int) -> Iterator[Neighbourhood]:
             testbed.check_peak()
 
 
-def member(admin: Tenant, name: str) -> Tenant:
-    """Adds a member to a tenant, and returns it as a client."""
-    user = copy.copy(admin)
-    admin.cluster.http("PUT", f"/v1/members/{name}", {}, token=admin.token)
-    user.token = json.loads(admin.cluster.http("POST", f"/v1/members/{name}/tokens", {}, token=admin.token)[1])["token"]
-    user.env = admin.env | {"HOLDFAST_TOKEN": user.token}
-    user.project = Path(tempfile.mkdtemp(dir=admin.cluster.root))
-    return user

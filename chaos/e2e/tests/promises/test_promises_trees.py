@@ -15,8 +15,8 @@ import pytest
 
 import trees
 from cluster import wait
-from neighbourhood import SCRATCH_MIB, member, neighbourhood
-from tenancy import Tenant
+from neighbourhood import SCRATCH_MIB, neighbourhood
+from tenancy import Tenant, member
 from test_promises import SEEDS
 
 QUOTA_MIB, MEMORY_MIB_MAX = 8, 512

@@ -7,12 +7,13 @@ import shlex
 import signal
 import subprocess
 import termios
+import time
 import uuid
 from contextlib import suppress
 
 import pytest
 
-from cluster import TIMEOUT, Cluster, lease_args
+from cluster import TIMEOUT, Cluster, lease_args, wait
 from tenancy import Tenant
 
 RUN = "run 1xh100 --for 1h --yes"
@@ -233,3 +234,62 @@ def test_ctrl_c_releases_nothing_and_wait_survives_a_restart(cluster):
     cluster.nodes[0].start()
     go.touch()
     assert client.process.wait(TIMEOUT) == 0, client.output()
+
+
+def statuses(user, name):
+    return "".join(task["status"][0] for task in user.data(f"show {name}")["tasks"])
+
+
+def test_ranges_are_released_and_a_rerun_spares_what_was_cancelled(user):
+    user.do(
+        f"{RUN} -d --name lr --array 0-7%2",
+        "[ $FIXED ] || { [ $HOLDFAST_ARRAY_INDEX -lt 2 ] && exit 1; exec sleep 600; }",
+    )
+    wait(lambda: statuses(user, "lr") == "ffrrwwww", "two failures")
+    assert "3 jobs released" in user.do("release 'lr[1,3,5-6]'")
+    assert "3 jobs released" in user.do("release lr --task 0-99")
+    user.do("wait lr", code=66)
+    assert "1 task," in user.do("lease rerun lr_1 --yes -e FIXED=1", code=1)
+    assert statuses(user, "lr") == "fscccccc"
+    assert "1 task," in user.do("lease rerun lr --failed --yes", code=1)
+    assert "2 tasks," in user.do("lease rerun 'lr_[1-3]' --yes", code=1)
+    assert statuses(user, "lr") == "sssscccc"
+
+
+def test_all_of_ones_own_jobs_are_released_and_nothing_else(cluster, user):
+    others = cluster.lease("sleep 600")
+    user.do("workspace create dev 1xh100 --yes")
+    user.do(f"{RUN} -d", "sleep 600")
+    user.do(f"{RUN} -d --array 0-9", "sleep 600")
+    assert user.data("release --all") == {"released": 11}
+    wait(lambda: [lease["label"] for lease in user.data("ps")["leases"]] == ["dev"], "the jobs to end")
+    assert cluster.json("show", others)["status"] == "active"
+
+
+def test_a_job_begins_late_is_warned_shows_its_usage_and_runs_again(user):
+    script = "date +%s; python3 -c 'import time; x = b\"1\" * (200 << 20); time.sleep(2)'; trap 'exit 7' USR1; sleep 99 & wait"
+    before = time.time()
+    output = user.do("run 1xh100 --for 20s --yes --name late --begin 3s --signal USR1@14", script, code=7)
+    assert int(output.split()[0]) >= int(before) + 3
+    shown = user.data("show late")
+    assert 5_000 <= shown["elapsed_ms"] < 20_000
+    assert 200 <= shown["peak_memory_mib"] < 400
+    assert "PEAK MEMORY" in user.do("ps --ended")
+    user.do("lease rerun late --yes", code=7)
+
+
+def test_patterns_select_outputs_which_come_with_their_matrix_values(user):
+    script = "mkdir -p out/deep; touch out/a.pt out/b.txt out/deep/c.pt"
+    user.do(f"{RUN} --name lr --matrix LR=0.1,0.2 --output 'out/*.pt'", script)
+    listed = user.do(f"{RUN} -q --input lr:out:runs", "find runs/1 -type f | sort; cat runs/1/.matrix.json")
+    assert listed.split() == ["runs/1/.matrix.json", "runs/1/a.pt", '{"LR":"0.2"}']
+    user.do("cp lr:out/a.pt copied")
+    assert user.files("copied/0") == {"a.pt": "", ".matrix.json": '{"LR":"0.1"}\n'}
+
+
+def test_run_warns_of_directives_and_a_workload_submits_only_if_allowed(cluster, user):
+    (user.project / "job.sh").write_text("#!/bin/sh\n#SBATCH --nodes=2\n")
+    assert "ignores the #SBATCH lines of job.sh" in user.do(f"{RUN} -- sh job.sh")
+    inner = f"{cluster.binary} lease create 1xh100 --for 1m --yes -q -- echo inner"
+    user.do(RUN, inner, code=78)
+    assert user.do(f"{RUN} -q --allow-submit", inner) == "inner\n"

@@ -1,0 +1,123 @@
+"""What Holdfast's Slurm commands do that real Slurm has no counterpart for."""
+
+import json
+from pathlib import Path
+from textwrap import dedent
+
+from cluster import read, wait
+
+PRELUDE = (Path(__file__).parent / "prelude.sh").read_text()
+
+
+def sh(site, script, directory=None):
+    """Returns the lines that a script prints after the prelude's, with its errors."""
+    done = site.sh(f"exec 2>&1\n{PRELUDE}{dedent(script)}", directory=directory)
+    return done.stdout.splitlines()[1:]
+
+
+def test_a_job_has_its_workspaces_files_and_needs_a_shared_directory(ours):
+    lines = sh(
+        ours,
+        r"""
+        echo installed >/workspace/package; run --wrap 'cat /workspace/package'
+        cd /workspace; submit --wrap true; echo $?
+        """,
+    )
+    assert lines[0] == "installed"
+    assert "/workspace is not a shared directory; submit from /home/ann" in lines[1]
+    assert "`holdfast run`" in lines[1]
+    assert lines[2:] == ["1"]
+
+
+def test_an_option_is_ignored_with_one_notice_or_rejected_before_any_charge(ours):
+    lines = sh(
+        ours,
+        r"""
+        submit -J unsupported --hold --wrap true; srun -J unsupported --mpi=pmix true
+        sacct -n --name unsupported
+        submit -W -o out --qos=a --mail-type=END --qos=b --wrap 'srun --cpu-bind=v true; srun --cpu-bind=v true' >/dev/null
+        cat out
+        """,
+    )
+    assert lines == [
+        "sbatch: error: option --hold is not supported by Holdfast",
+        "srun: error: --mpi=pmix, unlike mpirun in the script, is not supported by Holdfast",
+        "sbatch: ignored, because it cannot change the result: --qos, --mail-type",
+        "srun: ignored, because it cannot change the result: --cpu-bind",
+    ]
+
+
+def test_the_script_and_the_variables_are_not_stored_in_clear(ours):
+    assert sh(ours, "SECRET=$(rev <<<drowssap-a) run --wrap 'echo $SECRET; : a-script'") == ["a-password"]
+    cluster = ours.cluster
+    cluster.ok("cluster", "backup", backup := cluster.root / "backup")
+    stored = [path for node in cluster.nodes for path in node.data.rglob("*") if path.is_file()]
+    for path in [backup, *(path for path in stored if "executor" not in path.parts)]:
+        assert b"a-password" not in read(path), path
+
+
+def test_a_jobs_token_submits_and_ends_with_the_job(ours):
+    lines = sh(
+        ours,
+        r"""
+        run --wrap 'echo $HOLDFAST_TOKEN >token; squeue -h -j $SLURM_JOB_ID -o %T
+            holdfast volume create other 2>/dev/null; echo $?'
+        HOLDFAST_TOKEN=$(<token) squeue 2>/dev/null; echo $?
+        job a.sh <<<$'#HOLDFAST --no-submit\nsrun echo ${HOLDFAST_TOKEN-none}; squeue'; run a.sh
+        """,
+    )
+    assert lines[:5] == ["RUNNING", "77", "1", "sbatch exited with 1", "none"]
+    assert "has no token" in lines[5]
+
+
+def test_an_account_is_a_project_and_a_partition_an_alias(ours):
+    ours.cluster.ok("slurm", "partition", "create", "gpu_p5", "a100,h100")
+    try:
+        [job] = sh(ours, "submit -W -p gpu_p5 -A six@gpu --wrap true")
+        assert sh(ours, f"acct {job} Partition,Account,State") == ["gpu_p5|six-gpu|COMPLETED"]
+    finally:
+        ours.cluster.ok("slurm", "partition", "delete", "gpu_p5")
+    assert ours.cluster.json("show", job)["project"] == "six-gpu"
+
+
+def test_a_holdfast_line_protects_a_directory_through_the_loss_of_a_node(ours):
+    script = r"""
+        job a.sh <<'END'
+        #HOLDFAST --checkpoint-dir /tmp/state -e GREETING=hello
+        [[ $SLURM_RESTART_COUNT ]] && exec cat /tmp/state/model.pt
+        echo $GREETING >/tmp/state/model.pt; exec ./hold
+        END
+        GREETING=overridden submit -o out a.sh
+    """
+    [job], cluster = sh(ours, script, "protected"), ours.cluster
+    wait(lambda: cluster.json("show", job).get("failover", {}).get("zones", 0) > 1, "a replicated checkpoint")
+    ours.lose_node(cluster.node_of(job).name)
+    assert sh(ours, f"ended {job}; show out; acct {job}", "protected") == ["hello", "COMPLETED|0:0"]
+
+
+def test_a_job_without_requeue_ends_with_its_node(ours):
+    [job] = sh(ours, "submit -N2 --no-requeue --wrap 'srun ./hold'; await 'test -e job.ready'")
+    ours.lose_node("n2")
+    assert sh(ours, f"ended {job}; acct {job} State") == ["NODE_FAIL"]
+
+
+def test_an_allocation_ends_with_its_client(ours):
+    script = r"""
+        for signal in TERM KILL; do
+            srun -Q "${ONE[@]}" bash -c "echo \$SLURM_JOB_ID >id; exec ./hold $signal" 2>/dev/null & client=$!
+            await "test -e $signal.ready"; disown; kill -$signal $client; ended $(<id); acct $(<id) State
+        done
+    """
+    assert sh(ours, script) == ["CANCELLED by <uid>", "FAILED"]
+
+
+def test_links_never_hide_another_slurm(trusted):
+    cluster = trusted.cluster
+    (other := cluster.root / "other").mkdir()
+    (other / "squeue").touch()
+    for directory in (other, cluster.root / "first"):
+        done = cluster.cli("slurm", "install", directory, env={"PATH": f"{cluster.root}/first:{other}"})
+        assert (done.returncode, f"{other}/squeue" in done.stderr) == (65, True)
+    assert json.loads(cluster.ok("--json", "slurm", "install", cluster.root / "bin"))["commands"]
+    # A link's arguments are never those of the binary's internal commands.
+    assert sh(trusted, "job trainer <<<'echo mine'; PATH=.:$PATH srun -Q trainer") == ["mine"]
