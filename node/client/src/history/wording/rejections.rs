@@ -33,7 +33,8 @@ pub(super) const MESSAGES: Table = &[
     ),
     (
         "another node is labelled {name}; join with --name and a free one",
-        "another node is named {name}; join with a different --name",
+        "another node is named {name}; if this machine replaces it, run `holdfast node delete {name}` first, \
+         or else join with a different --name",
     ),
     (
         "incarnation {given} of node {node} is not the present one",
