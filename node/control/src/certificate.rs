@@ -38,8 +38,8 @@ const SKEWED_WAIT: Duration = Duration::from_secs(300);
 const RETRY_DELAY: Duration = Duration::from_secs(10);
 /// Timeout of a signing request to one voter.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
-/// An operator may add the previous CA key to a voter at any time, and that voter's removal waits until it has spread.
-const PREVIOUS_KEY_POLL_INTERVAL: Duration = Duration::from_secs(3);
+/// A key file may be added or damaged at any time, and a voter's removal waits until the others have its keys.
+const KEY_POLL_INTERVAL: Duration = Duration::from_secs(3);
 
 /// Frame kinds.
 pub mod kind {
@@ -233,13 +233,27 @@ fn rpc_error(error: impl std::fmt::Display) -> Refusal {
     Refusal(error.to_string())
 }
 
-/// Fetches the CA key once this node is a voter, so that nodes can join through any voter. The standby of a two-node
-/// cluster fetches it too, because it may have to take over.
+/// Fetches the CA key whenever this node is a voter without a valid one, so that nodes can join through any voter. The
+/// standby of a two-node cluster fetches it too, because it may have to take over.
 pub fn sync_ca_key(shared: &Shared, path: PathBuf) {
-    let (state, me, replica) = (shared.state.clone(), shared.me, shared.replica.clone());
+    let (state, me, replica) = (shared.state.clone(), shared.me, Arc::downgrade(&shared.replica));
     let mut workload_changes = shared.source.arranged();
     tokio::spawn(async move {
-        while !path.exists() {
+        let mut is_reported = false;
+        loop {
+            if read_key(&path).is_some() {
+                if std::mem::take(&mut is_reported) {
+                    tracing::info!("the CA key is valid again");
+                }
+                tokio::time::sleep(aligned(KEY_POLL_INTERVAL)).await;
+                continue;
+            }
+            if path.exists() && !std::mem::replace(&mut is_reported, true) {
+                tracing::warn!(
+                    ?path,
+                    "the CA key is damaged; a voter fetches it from another one, and if none has it, restore a saved copy"
+                );
+            }
             let voters = state().cluster.voters.clone();
             let is_voter = voters.contains(&me);
             if !is_voter && !is_standby(&state(), me) {
@@ -248,13 +262,16 @@ pub fn sync_ca_key(shared: &Shared, path: PathBuf) {
                     None => return,
                 }
             }
-            let others = voters.iter().copied().filter(|voter| *voter != me);
-            let written = match replica.fetch_ca_key(others).await {
-                Some(key) => write_durably(&path, key.expose().as_bytes(), 0o600),
-                None => Ok(()),
-            };
-            if let Err(error) = written {
-                tracing::warn!(%error, "cannot store the CA key");
+            for voter in voters.into_iter().filter(|voter| *voter != me) {
+                // A voter of an earlier release sends its file even if that is damaged.
+                if let Some(replica) = replica.upgrade()
+                    && let Some(key) = replica.fetch_ca_key([voter]).await.filter(is_key)
+                {
+                    if let Err(error) = write_durably(&path, key.expose().as_bytes(), 0o600) {
+                        tracing::warn!(%error, "cannot store the CA key");
+                    }
+                    break;
+                }
             }
             // A voter of an earlier release rejects a standby, and logs it each time.
             tokio::time::sleep(Duration::from_millis(if is_voter { 500 } else { 5_000 })).await;
@@ -262,11 +279,14 @@ pub fn sync_ca_key(shared: &Shared, path: PathBuf) {
     });
 }
 
+fn is_key(pem: &Secret<String>) -> bool {
+    NodeKey::from_pem(pem).is_ok()
+}
+
 /// Reads a key file, unless it is malformed or half copied.
 #[doc(hidden)]
 pub fn read_key(path: &Path) -> Option<Secret<String>> {
-    let pem = Secret::new(std::fs::read_to_string(path).ok()?);
-    NodeKey::from_pem(&pem).is_ok().then_some(pem)
+    std::fs::read_to_string(path).ok().map(Secret::new).filter(is_key)
 }
 
 /// Fetches the CA key from before a restore, which decrypts restored secrets, wherever the current key is kept.
@@ -287,7 +307,7 @@ pub fn keep_previous_key(shared: &Shared, path: PathBuf) {
             {
                 tracing::warn!(%error, "cannot store the previous CA key");
             }
-            tokio::time::sleep(aligned(PREVIOUS_KEY_POLL_INTERVAL)).await;
+            tokio::time::sleep(aligned(KEY_POLL_INTERVAL)).await;
         }
     });
 }
@@ -306,6 +326,13 @@ released_names!(certificate);
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_empty_or_truncated_file_is_not_a_key() {
+        let pem = NodeKey::generate().expect("a new key").to_pem();
+        let prefix = |bytes: usize| Secret::new(pem.expose()[..bytes].to_owned());
+        assert_eq!([&prefix(0), &prefix(60), &pem].map(is_key), [false, false, true]);
+    }
 
     #[test]
     fn a_node_gets_a_certificate_only_for_its_own_host() {

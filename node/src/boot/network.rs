@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use holdfast_api::peer;
 use holdfast_base::env::Clock;
-use holdfast_base::identity::secret::Secret;
 use holdfast_base::join::Peer;
 use holdfast_checkpoint::pacing;
 use holdfast_consensus::acknowledged::LOST_WRITES;
@@ -136,7 +135,7 @@ impl Network {
             picture: Arc::new(move || view::membership(&members())),
             may_vote: may_vote(storage.state.clone()),
             // The cluster CA's private key.
-            authority_key: Arc::new(move || std::fs::read_to_string(&key_file).ok().map(Secret::new)),
+            authority_key: Arc::new(move || holdfast_control::certificate::read_key(&key_file)),
             hashes: Arc::new(AppliedHashes(storage.source.clone())),
             on_diverged: {
                 let (stopper, file) = (stopper.clone(), setup.data_dir.part(DIVERGED_FILE));

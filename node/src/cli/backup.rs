@@ -53,7 +53,7 @@ pub fn recover(args: RecoverArgs, daemon: &dyn Daemon, console: &mut Console<'_>
     let config = flags.config(console.env, nix::unistd::geteuid().is_root())?;
     let preview = daemon.recover(config.clone(), true)?;
     let key = config.data.join("identity/ca.key");
-    if !key.exists() {
+    if holdfast_control::certificate::read_key(&key).is_none() {
         console.note(&format!(
             "warning: this node lacks the CA key, without which no node can join or renew its certificate, and secrets \
              and webhooks fail; copy it from a voter to {}, or restore a backup instead",
