@@ -117,7 +117,8 @@ fn resume_bootstrap(config: &Config) -> Option<Result<NodeSetup, DaemonError>> {
 /// Loads an existing node from its data directory. Stored settings apply unless `config` overrides them.
 pub(super) fn resume(config: &Config) -> Result<NodeSetup, DaemonError> {
     let (data_dir, file) = super::raft_directory::open(&config.data)?;
-    let identity = Identity::load(&data_dir, &file).map_err(|error| DaemonError::failed(&error))?;
+    let identity =
+        Identity::load(&data_dir, &file).map_err(|error| super::damage::of_identity(&error, data_dir.root()))?;
     let stored = StoredSettings::read(&data_dir)?;
     let label = file.label.parse().map_err(|error| DaemonError::failed(&error))?;
     let config = stored.merge(config, &label)?;

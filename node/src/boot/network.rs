@@ -151,7 +151,7 @@ impl Network {
                 ));
             }),
         });
-        let started = started.await.map_err(|error| DaemonError::failed(&error))?;
+        let started = started.await.map_err(|error| super::damage::of_start(&error))?;
         let (replica, state) = (&started.replica, storage.state.clone());
         replica.follow_departures(move || departure::departures(&state()));
         let previous = setup.data_dir.part("identity").join("previous-ca.key");
