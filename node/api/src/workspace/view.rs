@@ -272,6 +272,26 @@ pub(super) fn snapshot(state: &State, volume: VolumeRef<'_>, snapshot: &ShardedC
     }
 }
 
+fn rollback_warning(state: &State, volume: VolumeRef<'_>) -> Option<String> {
+    let lost = volume.status.rollback?;
+    let (node, from) = (node_name(state, lost.node), lost.files_from);
+    Some(
+        match (&volume.status.rollback_cause, volume.status.rollback_node_lost) {
+            (Some(cause), _) => {
+                format!("changes since {from} were discarded on node {node}; they could not be saved: {cause}")
+            }
+            _ if volume.head().is_some_and(|head| !state.is_stored(head)) => {
+                format!("the files on node {node} were lost, and no node has the snapshot to roll back to")
+            }
+            (None, Some(at)) => {
+                let age = age(from, at);
+                format!("node {node} was lost; files were rolled back to {from}, {age} before it was declared lost")
+            }
+            (None, None) => format!("the files on node {node} were lost, and rolled back to {from}"),
+        },
+    )
+}
+
 fn warnings(state: &State, volume: VolumeRef<'_>, view: &VolumeView) -> Vec<String> {
     let unpaid = |at| {
         format!(
@@ -281,19 +301,7 @@ fn warnings(state: &State, volume: VolumeRef<'_>, view: &VolumeView) -> Vec<Stri
     };
     let mut warnings = Vec::from_iter(view.deleted_at_ms.map(unpaid));
     warnings.extend(view.unsaved.iter().chain(&volume.status.warning).cloned());
-    warnings.extend(volume.status.rollback.map(|lost| {
-        let (node, from) = (node_name(state, lost.node), lost.files_from);
-        match (&volume.status.rollback_cause, volume.status.rollback_node_lost) {
-            (Some(cause), _) => {
-                format!("changes since {from} were discarded on node {node}; they could not be saved: {cause}")
-            }
-            (None, Some(at)) => {
-                let age = age(from, at);
-                format!("node {node} was lost; files were rolled back to {from}, {age} before it was declared lost")
-            }
-            (None, None) => format!("the files on node {node} were lost, and rolled back to {from}"),
-        }
-    }));
+    warnings.extend(rollback_warning(state, volume));
     let inherited = volume.status.rollback.and(volume.status.rollback_warning.as_ref());
     warnings.extend(inherited.map(|warning| format!("check the restored files; {warning}")));
     warnings.extend(left_behind(volume));

@@ -63,11 +63,20 @@ fn owner(view: &VolumeView) -> String {
     render::owner(view.owner.as_deref(), view.shared)
 }
 
-fn age(view: &VolumeView) -> String {
-    if view.root.is_some() {
-        return String::new();
+/// Says why there are no saved files to start from. `saved_ms` is set even then.
+fn missing_files(view: &VolumeView) -> Option<&'static str> {
+    match &view.snapshot {
+        None => Some("no snapshot"),
+        Some(head) => head.replicas.is_empty().then_some("unavailable"),
     }
-    format!("{} ago", render::duration(view.as_of_ms.saturating_sub(view.saved_ms)))
+}
+
+fn age(view: &VolumeView) -> String {
+    match missing_files(view) {
+        _ if view.root.is_some() => String::new(),
+        Some(why) => why.to_owned(),
+        None => format!("{} ago", render::duration(view.as_of_ms.saturating_sub(view.saved_ms))),
+    }
 }
 
 fn shared_root(view: &VolumeView) -> Option<String> {
@@ -196,7 +205,8 @@ pub(super) fn details(console: &Console<'_>, view: &VolumeView) -> String {
         .dirty_on
         .as_ref()
         .map(|node| format!("; later changes are only on {node}"));
-    let saved = (view.root.is_none()).then(|| format!("{} ({}){}", at(view.saved_ms), age(view), join(newer)));
+    let saved = missing_files(view).map_or_else(|| format!("{} ({})", at(view.saved_ms), age(view)), str::to_owned);
+    let saved = (view.root.is_none()).then(|| saved + &join(newer));
     let restart = view.restart.as_ref().map(|restart| {
         let files = restart.files_from_ms.map(|from| format!("went back to {}", at(from)));
         let files = files.as_deref().unwrap_or("were kept");
