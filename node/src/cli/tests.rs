@@ -434,6 +434,8 @@ async fn without_a_leader_only_stale_reads_succeed() {
     for line in ["nodes --stale", "--stale leases", "gpus --stale", "tenant list --stale"] {
         assert_eq!(user.run(line).await.code, code::DONE, "{line}");
     }
+    let nodes = user.run("node list --stale").await;
+    assert!(nodes.err.contains("as of the last leader contact, 7s ago"), "{nodes:?}");
     let status = user.run("cluster status --stale").await;
     for expected in [
         "none reachable: n1 led term 1 and was last seen 7s ago",

@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use holdfast_client::history::wording;
-use holdfast_client::wire::cluster::{Applied, ClusterStatus};
+use holdfast_client::wire::cluster::{Applied, ClusterStatus, LEADER_SILENT_MS};
 use holdfast_client::wire::node::{CordonOrder, GpuList, NodeList, NodeView, PartView};
-use holdfast_client::{Client, ClientError, release, segment};
+use holdfast_client::{Client, ClientError, View, release, segment};
 use holdfast_proto::check::CheckOutcome;
 use holdfast_proto::device::Grade;
 use holdfast_proto::id::LeaseId;
@@ -81,8 +81,24 @@ pub async fn nodes(client: &Client, console: &mut Console<'_>) -> Result<(), Cli
         for warning in status.warnings.iter().filter(|one| one.code == "nodes-restarting") {
             console.note(&warning.message);
         }
+        if let Some(caveat) = stale_caveat(status.cluster.leader_heard_ms_ago).filter(|_| console.view == View::Stale) {
+            console.note(&caveat);
+        }
     }
     Ok(())
+}
+
+/// Only a leader with a quorum can record that a node is lost, so without one every node keeps its last status.
+fn stale_caveat(leader_heard_ms_ago: Option<u64>) -> Option<String> {
+    let ago = match leader_heard_ms_ago {
+        Some(..=LEADER_SILENT_MS) => return None,
+        Some(elapsed_ms) => format!(", {} ago", render::duration(elapsed_ms)),
+        None => String::new(),
+    };
+    Some(format!(
+        "warning: statuses are as of the last leader contact{ago}; `holdfast --stale cluster status` shows which \
+         nodes respond"
+    ))
 }
 
 /// Fetches the cluster status for optional warnings. Returns `None` on an error or timeout.
