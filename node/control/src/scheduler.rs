@@ -258,12 +258,15 @@ async fn propose_batch(
         .into_iter()
         .zip(leases)
     {
-        if !matches!(outcome, Outcome::Applied { .. }) {
-            tracing::info!(?outcome, "scheduler proposal did not take effect");
-            if let Some(lease) = lease {
-                // The receiver is dropped during shutdown.
-                let _ = failed_tx.send(lease);
-            }
+        match outcome {
+            Outcome::Applied { .. } => continue,
+            Outcome::Refused { .. } => tracing::info!(?outcome, "scheduler proposal did not take effect"),
+            // Without a quorum every retry ends here, and `incident` logs the outage once.
+            Outcome::Unknown { .. } => tracing::debug!(?outcome, "scheduler proposal was not confirmed"),
+        }
+        if let Some(lease) = lease {
+            // The receiver is dropped during shutdown.
+            let _ = failed_tx.send(lease);
         }
     }
 }
