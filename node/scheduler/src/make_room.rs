@@ -90,13 +90,13 @@ impl Scheduler {
         // Leases become preemptible after their minimum runtime, without any change of state.
         self.replan_at(now_ms + RECHECK_MS);
         let spot = victims(state, &free.view, demand, (precedence, Scope::Spot), stamp);
-        let mut evictions = evict(state, &spot, demand.lease);
+        let mut evictions = evict(state, &spot, demand.lease, stamp);
         if evictions.is_empty() && may_migrate {
             evictions = defrag::plan_migrations(state, &free.view, demand, starts, stamp);
         }
         if evictions.is_empty() && first && state.preemption.is_some() {
             let lower = priority_victims(state, &free.view, demand, precedence, stamp);
-            evictions = evict(state, &lower, demand.lease);
+            evictions = evict(state, &lower, demand.lease, stamp);
         }
         if !evictions.is_empty() {
             self.backfill.remove(&demand.lease);

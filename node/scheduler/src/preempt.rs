@@ -81,7 +81,7 @@ pub(crate) fn priority_victims(
 }
 
 /// Returns the commands that preempt `victims` for the lease `by`.
-pub(crate) fn evict(state: &State, victims: &[Candidate], by: LeaseId) -> Vec<Command> {
+pub(crate) fn evict(state: &State, victims: &[Candidate], by: LeaseId, now: Timestamp) -> Vec<Command> {
     let commands = victims.iter().filter_map(|victim| {
         let lease = state.leases.get(&victim.lease)?;
         let (id, epoch) = (lease.id(), lease.epoch);
@@ -92,12 +92,23 @@ pub(crate) fn evict(state: &State, victims: &[Candidate], by: LeaseId) -> Vec<Co
                 epoch,
                 cause: Cause::Outranked(Box::new(OutrankedCause {
                     by,
-                    cost_device_ms: victim.cost,
+                    cost_device_ms: unsaved_device_ms(state, lease, now),
                 })),
             },
         })
     });
     commands.collect()
+}
+
+/// Returns the GPU time that a lease has used since its placement or its newest checkpoint. The tenant sees this, and
+/// not the estimate that ranks victims, which may exceed the lease's whole run.
+pub(crate) fn unsaved_device_ms(state: &State, lease: &Lease, now: Timestamp) -> u64 {
+    lease.placement.as_ref().map_or(0, |placement| {
+        let since = state
+            .last_saved(lease)
+            .map_or(placement.granted, |saved| saved.max(placement.granted));
+        now.since(since).0.saturating_mul(placement.devices().into())
+    })
 }
 
 /// Returns the total cost of a set of victims.

@@ -22,7 +22,7 @@ use crate::cluster_view::ClusterView;
 use crate::demand::{Demand, LeaseContext};
 use crate::pass::Pass;
 use crate::plan::{find, is_eligible};
-use crate::preempt::{CANDIDATES_MAX, Candidate, cost, victim_sets};
+use crate::preempt::{CANDIDATES_MAX, Candidate, cost, unsaved_device_ms, victim_sets};
 use crate::reason::{Reason, max_fit_now};
 use crate::{RECHECK_MS, Scheduler, request};
 
@@ -104,10 +104,9 @@ impl Reclaim {
             let is_warned = state
                 .reclaim_notice(victim)
                 .is_some_and(|notice| notice.stop == deadline);
-            let unsaved = now.since(state.last_saved(victim).map_or(granted, |saved| saved.max(granted)));
             let cause = Cause::Reclaimed(Box::new(OutrankedCause {
                 by: by.id(),
-                cost_device_ms: unsaved.0.saturating_mul(victim.devices.into()),
+                cost_device_ms: unsaved_device_ms(state, victim, now),
             }));
             (!is_warned || state.is_reclaim_due(victim, by, now)).then_some(Command::DisplaceLease {
                 lease,

@@ -204,3 +204,32 @@ fn preemption_converges_with_the_highest_priorities_running() {
     assert_eq!(displaced, 4 * 3);
     assert_eq!(cluster.advance(&mut scheduler, 3_600), []);
 }
+
+/// A checkpoint makes a lease rank as one minute per GPU, which is not what it loses.
+#[test]
+fn a_preempted_lease_reports_the_gpu_time_that_it_used() {
+    let mut cluster = Cluster::at_version(&[(4, "a100")], 5);
+    let mut scheduler = Scheduler::new();
+    cluster.duration = Span::seconds(36_000);
+    let preemption = Some(Preemption {
+        run: Span::seconds(100),
+    });
+    cluster
+        .apply(operator(), Command::SetPreemption { preemption })
+        .unwrap();
+    let request = |cluster: &mut Cluster, priority| {
+        let mut create = cluster.lease_spec(4, None);
+        create.terms.priority = priority;
+        cluster.create(create)
+    };
+    let low = request(&mut cluster, 10);
+    cluster.advance(&mut scheduler, 2);
+    cluster.checkpoint(low);
+    cluster.advance(&mut scheduler, 120);
+    request(&mut cluster, 20);
+    let displaced = cluster.advance(&mut scheduler, 5);
+    let [(_, Cause::Outranked(cause))] = &displaced[..] else {
+        panic!("{displaced:?}");
+    };
+    assert!((4 * 120_000..4 * 130_000).contains(&cause.cost_device_ms), "{cause:?}");
+}
