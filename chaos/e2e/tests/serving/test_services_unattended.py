@@ -12,7 +12,8 @@ service = pytest.fixture(new_service, name="service")
 
 def test_a_release_that_fails_real_requests_falls_back_and_a_good_one_passes(service):
     service.create("--env=VERSION=1", "--health=/health", "--probation=3s")
-    service.ok("update", "--wait", "--env=BROKEN=1")
+    updated = service.cli("update", "--wait", "--env=BROKEN=1")
+    assert updated.returncode == 0 and "revision 2 is on probation" in updated.stderr, updated.stderr
     assert "returns to revision 1" in service.ok("show")
     with load(service, service.urls[:1]) as outcomes:
         shown = service.until(lambda shown: [one["revision"] for one in shown["instances"]] == [1])

@@ -54,6 +54,14 @@ pub(super) async fn follow(
             ));
         }
         if detach || has_failed || matches!(&*view.status, "ready" | "idle") {
+            // Only real requests show whether a revision works, so waiting for its probation might never end.
+            if let Some(fallback) = view.fallback_revision.filter(|_| !detach && !has_failed) {
+                console.note(&format!(
+                    "revision {} is on probation: if it fails requests, the service returns to revision {fallback}; \
+                     see `holdfast service show {}`",
+                    view.revision, view.name
+                ));
+            }
             if let Some(url) = view.host_url.as_ref().filter(|_| !has_failed && !console.json) {
                 console.note(&format!("dedicated host name: {url}"));
             }
