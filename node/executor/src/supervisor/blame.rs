@@ -6,8 +6,8 @@
 use std::io;
 use std::path::Path;
 
-use super::process;
 use super::spec::Spec;
+use super::{checkpoint_path, process};
 
 /// The POSIX shell's exit code for a missing program.
 const EXIT_NOT_FOUND: i32 = 127;
@@ -34,6 +34,10 @@ pub(super) fn launch_fault(spec: &Spec, dir: &Path, errno: i32) -> (String, Opti
         );
     }
     match error.kind() {
+        _ if errno == checkpoint_path::UNUSABLE_ERRNO => (
+            "the command was not started, because its --checkpoint-dir cannot be used".to_owned(),
+            Some(EXIT_NOT_EXECUTABLE),
+        ),
         io::ErrorKind::NotFound if program.contains('/') && Path::new(program).exists() => (
             format!("command {program} names an interpreter that does not exist on this node"),
             Some(EXIT_NOT_FOUND),

@@ -28,6 +28,8 @@ pub const MARKER_FILE: &str = "checkpointed";
 const MOUNTED_FILE: &str = "mounted";
 /// A symlink to `--checkpoint-dir`, if that is itself a symlink and not a mount.
 const LINKED_FILE: &str = "checkpoint-path";
+/// Reports an unusable path to the supervisor, which gets only an errno. No other step of a launch fails with this one.
+pub(super) const UNUSABLE_ERRNO: i32 = nix::libc::EXDEV;
 
 /// Runs in the guard. Problems are written to the workload's `output`.
 pub(super) fn attach(spec: &Spec, run_dir: &Path, mut output: impl Write) -> io::Result<()> {
@@ -41,8 +43,7 @@ pub(super) fn attach(spec: &Spec, run_dir: &Path, mut output: impl Write) -> io:
             )?,
             Err(error) => {
                 writeln!(output, "holdfast: cannot use {path} as --checkpoint-dir: {error}")?;
-                // Counts as the tenant's mistake, so that a bad path cordons no node.
-                return Err(nix::errno::Errno::EACCES.into());
+                return Err(io::Error::from_raw_os_error(UNUSABLE_ERRNO));
             }
         }
     }
