@@ -40,12 +40,16 @@ const INVALIDATED_CAPTURES_MAX: u32 = 3;
 const OMIT_MS: u64 = 20_000;
 /// How long captures may fail before the tenant is warned, however few rounds have failed in a row.
 const FAILING_MS: u64 = 6_000;
+/// How long `--checkpoint-dir` may stay empty before the tenant is warned. Most jobs write a log or a config sooner.
+const UNUSED_MS: u64 = 600_000;
 
 pub(crate) struct Coordinator {
     member: Arc<Member>,
     automatic: bool,
     /// No checkpoint is dated before this.
     requested_at: Timestamp,
+    /// When this coordinator started, on the boot clock.
+    started_ms: u64,
     /// `None` only while the planner runs on a blocking thread.
     planner: Option<Planner>,
     listings: Arc<Vec<Listing>>,
@@ -77,6 +81,7 @@ impl Coordinator {
     pub(crate) fn new(member: Arc<Member>, lease: &Lease) -> Self {
         let (automatic, ranks) = (lease.requested.workload.checkpoints, member.nodes.len());
         Self {
+            started_ms: member.context.clock.boot_ms(),
             member,
             automatic,
             requested_at: lease.requested_at,
@@ -169,6 +174,19 @@ impl Coordinator {
             && self.newest().is_some_and(lacks_replica)
         {
             warning.text = format!("the newest checkpoint has one replica: {cause}");
+        }
+        warning
+    }
+
+    /// Fills an empty warning if the job does not write to its `--checkpoint-dir`, which is then probably mistyped.
+    fn or_unused(&self, mut warning: Warning) -> Warning {
+        let context = &self.member.context;
+        if warning.text.is_empty()
+            && is_unused(&self.listings, context.clock.boot_ms().saturating_sub(self.started_ms))
+            && context.state().lease_fields(self.member.lease).checkpoint_dir.is_some()
+            && self.newest().is_none()
+        {
+            warning.text = "nothing has been written to --checkpoint-dir; check that the job saves there".to_owned();
         }
         warning
     }
@@ -341,7 +359,7 @@ impl Coordinator {
             let mut entries = self.listings.iter().flat_map(|listing| &listing.entries);
             !entries.any(|entry| entry.stat.kind == Kind::File && entry.saved != Saved::Current)
         });
-        let warning = self.or_degraded(warning);
+        let warning = self.or_unused(self.or_degraded(warning));
         self.warn(self.overdue_warning().unwrap_or(warning)).await;
     }
 
@@ -507,6 +525,12 @@ impl Coordinator {
     }
 }
 
+/// Whether no rank has written anything, although the job has succeeded or has had time to.
+fn is_unused(listings: &[Listing], elapsed_ms: u64) -> bool {
+    let has_succeeded = listings.iter().all(|listing| listing.end == Some(End::Clean));
+    (has_succeeded || elapsed_ms >= UNUSED_MS) && listings.iter().all(|listing| listing.entries.is_empty())
+}
+
 /// Decides whether a plan has a new save, or still that of the last checkpoint.
 fn step_after(last: Option<&ShardedCheckpoint>, plan: &Plan) -> (Step, Option<SaveSource>) {
     let last_contents = last.and_then(|last| last.contents.as_deref());
@@ -571,5 +595,26 @@ fn build_checkpoint(
         bytes,
         shards,
         contents: None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_empty_directory_is_unused_after_a_success_or_ten_minutes() {
+        for (end, elapsed_ms, expected) in [
+            (None, 599_999, false),
+            (None, 600_000, true),
+            (Some(End::Killed), 0, false),
+            (Some(End::Clean), 0, true),
+        ] {
+            let listing = Listing {
+                entries: Vec::new(),
+                end,
+            };
+            assert_eq!(is_unused(&[listing], elapsed_ms), expected, "{elapsed_ms}");
+        }
     }
 }

@@ -200,9 +200,15 @@ def test_checkpoint_dir_gives_each_run_its_own_view_of_the_path(cluster):
     for path in (".", "out/earlier"):
         result = cluster.run("true", "--folder", project, "--checkpoint-dir", path)
         assert (result.returncode, f"cannot use {path} as --checkpoint-dir" in result.stdout) == (126, True)
+        assert "may not be executed" not in result.stdout
     lease = cluster.lease("echo 1 >here", "--checkpoint-dir", ".")
     cluster.reaches(lease, "ended")
     assert download(cluster, lease) == {"here": "1"}
+
+
+def test_a_mistyped_checkpoint_dir_produces_a_warning(cluster):
+    result = cluster.run("mkdir out; echo 1 >out/model.pt", "--checkpoint-dir", "otu")
+    assert result.returncode == 0 and "nothing has been written to --checkpoint-dir" in result.stderr, result.stderr
 
 
 def test_a_download_may_take_longer_than_a_request(cluster):
