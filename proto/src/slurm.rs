@@ -49,22 +49,16 @@ pub struct SlurmJob {
     /// A GPU model or an alias.
     pub partition: String,
     /// The submitter's login name, which is not verified.
-    #[serde(skip_serializing_if = "String::is_empty")]
     pub user: String,
     /// The working directory.
-    #[serde(skip_serializing_if = "String::is_empty")]
     pub directory: String,
     /// The pattern of the output file's name; empty for an interactive job.
-    #[serde(skip_serializing_if = "String::is_empty")]
     pub output: String,
     /// The same for standard error, if it has its own file.
-    #[serde(skip_serializing_if = "String::is_empty")]
     pub error: String,
     /// The same for standard input, if it has any.
-    #[serde(skip_serializing_if = "String::is_empty")]
     pub input: String,
     /// The text of `--comment`.
-    #[serde(skip_serializing_if = "String::is_empty")]
     pub comment: String,
     /// The number of Slurm tasks, which are processes, on all nodes.
     pub tasks: u32,

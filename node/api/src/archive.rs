@@ -105,6 +105,15 @@ pub(crate) async fn events(api: &Api, lease: LeaseId) -> Result<Vec<Arc<EventRec
     }
 }
 
+/// Returns the time that some charges cover, without fees; `None` if the lease has not run.
+pub(crate) fn elapsed_ms<'a>(lines: impl Iterator<Item = &'a ChargeLine>) -> Option<u64> {
+    use holdfast_proto::billing::ledger::{DEVICE_TIME, GRACE_TIME, REPORTED_TIME};
+
+    let run = lines.filter(|line| [DEVICE_TIME, GRACE_TIME, REPORTED_TIME].contains(&line.meter.as_str()));
+    run.map(|line| line.until.since(line.from).0.saturating_sub(line.unpaid.0))
+        .reduce(u64::saturating_add)
+}
+
 fn is_result(fields: &Fields) -> bool {
     fields.gate_failure.is_some() || fields.array_result.is_some() || fields.starts.or(fields.peak_memory_mib).is_some()
 }
@@ -217,7 +226,7 @@ impl ArchivedLease {
             standby: Vec::new(),
             drain_deadline_ms: None,
             goodput: None,
-            elapsed_ms: crate::bill::elapsed_ms(self.charges().map(|(line, _)| line)),
+            elapsed_ms: elapsed_ms(self.charges().map(|(line, _)| line)),
             peak_memory_mib: fields.peak_memory_mib,
             gpus_checked_ms: None,
         };

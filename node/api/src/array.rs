@@ -1,7 +1,6 @@
 //! Arrays: their views, tasks, bills and reruns. All are read from the array's record, which outlives its leases.
 
 pub(crate) mod bill;
-pub(crate) mod rerun;
 pub(crate) mod task;
 pub(crate) mod view;
 

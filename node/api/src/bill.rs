@@ -236,12 +236,3 @@ fn open_interval(interval: &BillingInterval, so_far_micros: u64) -> OpenStretch 
         opened_at: interval.opened_at,
     }
 }
-
-/// Returns the time that some charges cover, without fees; `None` if the lease has not run.
-pub(crate) fn elapsed_ms<'a>(lines: impl Iterator<Item = &'a holdfast_proto::tariff::ChargeLine>) -> Option<u64> {
-    use holdfast_proto::billing::ledger::{DEVICE_TIME, GRACE_TIME, REPORTED_TIME};
-
-    let run = lines.filter(|line| [DEVICE_TIME, GRACE_TIME, REPORTED_TIME].contains(&line.meter.as_str()));
-    run.map(|line| line.until.since(line.from).0.saturating_sub(line.unpaid.0))
-        .reduce(u64::saturating_add)
-}

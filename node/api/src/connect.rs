@@ -95,6 +95,11 @@ pub(crate) async fn connect(
 ) -> Result<Response, Failure> {
     crate::array::require_workload(&reading.state, &caller, id.parse()?)?;
     let lease = caller.lease(&reading.state, &id)?;
+    if reading.state.lease_of_token(caller.token).is_some() && !reading.state.may_control(caller.token, lease.id()) {
+        return Err(Failure::not_allowed(
+            "a workload's token enters only its owner's jobs, in its project",
+        ));
+    }
     check_running(&reading.state, lease)?;
     let (node, lease) = (node_of(lease, query.rank)?, lease.id());
     let slot = api.admit_stream(&api.party(&caller))?;

@@ -351,8 +351,7 @@ fn array_note(event: &Event, fields: &Fields) -> String {
 
 /// Returns a lease's API representation.
 pub fn view(state: &Machine, lease: &Lease, now: Timestamp) -> LeaseView {
-    let requested = &lease.requested;
-    let placement = lease.placement.as_ref();
+    let (requested, placement) = (&lease.requested, lease.placement.as_ref());
     let members = placement.into_iter().flat_map(|placement| &placement.members);
     let ownership = state.ownership(&Entity::Lease(lease.id()));
     let (fields, checked) = (state.lease_fields(lease.id()), state.checks_passed(devices(lease)));
@@ -419,7 +418,7 @@ pub fn view(state: &Machine, lease: &Lease, now: Timestamp) -> LeaseView {
         standby: standby(state, lease),
         drain_deadline_ms: drain_deadline(state, lease),
         goodput: None,
-        elapsed_ms: crate::bill::elapsed_ms(bill.lines.iter().chain(&bill.running)),
+        elapsed_ms: crate::archive::elapsed_ms(bill.lines.iter()).filter(|_| lease.status.is_ended()),
         peak_memory_mib: fields.peak_memory_mib,
         gpus_checked_ms: checked.filter(|_| lease.keeps_placement()).map(|at| at.0),
     };

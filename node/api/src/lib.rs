@@ -78,6 +78,7 @@ mod removal;
 mod replica;
 #[doc(hidden)]
 pub mod report;
+mod rerun;
 pub mod reservation;
 mod revocation;
 pub mod route;

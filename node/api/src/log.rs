@@ -141,8 +141,7 @@ pub async fn logs(
         let start = start.map_err(|error| Failure::new(StatusCode::NOT_FOUND, code::LOG_ABSENT, error.to_string()))?;
         return Ok(([(FILTERS, "1")], axum::Json(start)).into_response());
     }
-    let accept = headers.get(ACCEPT).and_then(|value| value.to_str().ok());
-    let is_ndjson = accept.is_some_and(|accept| accept.contains("application/x-ndjson"));
+    let is_ndjson = accepts_ndjson(&headers);
     // Plain text needs line buffering only if several ranks could interleave.
     let members = lease.and_then(|lease| Some(lease.placement.as_ref()?.members.len()));
     let is_gang = api.parts().committed.state().lease_fields(id).nodes > Some(1);
@@ -175,6 +174,11 @@ pub async fn logs(
     }
     let response = respond(&reading, is_ndjson, query.raw, lines, api.limits().bookmark_every);
     Ok((delivery, response).into_response())
+}
+
+fn accepts_ndjson(headers: &HeaderMap) -> bool {
+    let accept = headers.get(ACCEPT).and_then(|value| value.to_str().ok());
+    accept.is_some_and(|accept| accept.contains("application/x-ndjson"))
 }
 
 /// Returns a visible lease's maximum GPU count, and whether it records stdout and stderr separately. The lease may be

@@ -23,13 +23,14 @@ use utoipa::openapi::path::{HttpMethod, Operation};
 use utoipa::openapi::{RefOr, Schema};
 
 use self::parameter::Parameters;
-use crate::array::{rerun, task};
+use crate::array::task;
 use crate::auth::{AuthPolicy, require};
 use crate::list::table::List;
 use crate::member;
 use crate::payment::{self, auto_top_up, stripe, top_up};
 use crate::problem::{self, Failure};
 use crate::report::endpoint as report;
+use crate::rerun;
 use crate::ssh;
 use crate::volume_files::{self, mirror};
 use crate::workspace::{self, lifecycle};
@@ -391,14 +392,14 @@ pub fn router(api: &Api) -> Router {
     let mut router = Router::new();
     for route in table() {
         let (parameters, list) = (Arc::new(Parameters::of(&route)), route.list());
-        let allows_members = members::is_open(&route);
+        let openness = members::Openness::of(&route);
         // A list without a sort `order` filters and pages by itself.
         let serve = match list.filter(|list| !list.order.is_empty()) {
             Some(list) => route.serve.route_layer(from_fn_with_state(list, list::layer::page)),
             None => route.serve,
         };
         let guarded = serve
-            .route_layer(from_fn_with_state(allows_members, members::guard))
+            .route_layer(from_fn_with_state((api.clone(), openness), members::guard))
             .route_layer(from_fn_with_state((api.clone(), parameters), parameter::check))
             .route_layer(from_fn_with_state(api.clone(), crate::admission::delivery::deliver))
             .layer(from_fn_with_state((api.clone(), route.needs), require));

@@ -10,6 +10,7 @@ use holdfast_client::wire::cluster::Applied;
 use holdfast_client::wire::slurm::{PartitionAlias, SlurmJobs, SlurmNode, SlurmSite};
 use holdfast_proto::catalog;
 use holdfast_proto::command::Command;
+use holdfast_proto::event::LeaseRequested;
 use holdfast_proto::fields::Entity;
 use holdfast_proto::id::{LeaseId, Name, TenantId};
 use holdfast_proto::job::Volume;
@@ -32,6 +33,8 @@ use crate::{Api, archive};
 /// Archived leases that one request examines, and those whose events it reads.
 const SCAN_MAX: usize = 100_000;
 const READ_MAX: usize = 5_000;
+/// IDs that one request may name.
+const IDS_MAX: usize = 1_000;
 /// Archived leases read under one lock of the index.
 const SCAN_BATCH: usize = 2_000;
 
@@ -58,7 +61,11 @@ fn node_view(state: &Machine, tenant: &TenantId, node: &Node) -> SlurmNode {
     for slot in &slots {
         *view.gpus.entry(slot.device.model.clone()).or_default() += 1;
     }
-    let is_busy = slots.iter().any(|slot| slot.holder.is_some());
+    view.used_gpus = slots.iter().filter(|slot| slot.holder.is_some()).count() as u32;
+    view.used_cpu_milli = capacity
+        .cpu_milli
+        .saturating_sub(state.free_resources(node, None).cpu_milli);
+    let is_busy = view.used_gpus > 0;
     let name = match (node.status, node.cordoned.is_some(), is_busy) {
         (NodeStatus::Ready, true, true) => "draining",
         (NodeStatus::Ready, true, false) => "drained",
@@ -187,12 +194,24 @@ async fn select(
     query: &JobQuery,
 ) -> Result<(BTreeSet<LeaseId>, bool), Failure> {
     let state = &reading.state;
+    let is_visible = |requested: &LeaseRequested| caller.sees_lease(state, &requested.tenant, requested.lease);
     if let Some(ids) = &query.ids {
         let invalid = |_| Failure::bad_request("invalid query parameter `ids`: expected numbers, separated by commas");
         let ids = ids
             .split(',')
             .map(|id| id.parse().map(LeaseId::from_index).map_err(invalid));
-        return Ok((ids.collect::<Result<_, _>>()?, false));
+        let mut ids: BTreeSet<_> = ids.collect::<Result<_, _>>()?;
+        if ids.len() > IDS_MAX {
+            return Err(Failure::bad_request(format!(
+                "invalid query parameter `ids`: expected at most {IDS_MAX}"
+            )));
+        }
+        ids.retain(|id| {
+            state
+                .array(*id)
+                .is_none_or(|array| is_visible(&array.template.requested))
+        });
+        return Ok((ids, false));
     }
     let whole = |id| state.enclosing_array(id).map_or(id, |array| array.id);
     let (wanted, mut ids) = (query.name.as_deref().and_then(name_for), BTreeSet::new());
@@ -200,6 +219,7 @@ async fn select(
     for lease in state.leases.values() {
         if (!lease.status.is_ended() || is_recent(lease.since.0))
             && may_name(wanted.as_ref(), lease.requested.label.as_ref())
+            && is_visible(&lease.requested)
         {
             ids.insert(whole(lease.id()));
         }

@@ -24,6 +24,7 @@ mod lease;
 pub mod recipe;
 #[doc(hidden)]
 pub mod release;
+mod setup;
 #[doc(hidden)]
 pub mod ssh;
 pub mod stream;
@@ -35,7 +36,6 @@ use std::borrow::Cow;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use holdfast_base::bearer::BearerToken;
 use holdfast_base::env::{Clock, Entropy};
 use holdfast_base::identity::secret::Secret;
 use holdfast_base::zeros;
@@ -45,7 +45,6 @@ use reqwest::header::{
     ACCEPT, AUTHORIZATION, CONNECTION, HeaderMap, HeaderValue, SEC_WEBSOCKET_KEY, SEC_WEBSOCKET_VERSION, UPGRADE,
 };
 use reqwest::{Method, StatusCode};
-use rustls::ClientConfig;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -61,8 +60,6 @@ use crate::wire::{AGE_MS, INDEX, NODES, REQUEST_ID};
 pub const SOCKET_VARIABLE: &str = "HOLDFAST_SOCKET";
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
-/// Failed TCP keepalive probes after which a stream reconnects.
-const PROBES_MAX: u32 = 3;
 /// Per-node timeout in the first round, if there are several nodes. Short, to skip a hung node quickly.
 const FIRST_TRY_TIMEOUT: Duration = Duration::from_secs(4);
 /// Per-node timeout for all other attempts.
@@ -143,65 +140,6 @@ enum TimeoutScope {
 }
 
 impl Client {
-    /// Creates a client for the nodes at `addresses` (`host:port`), in order of preference.
-    ///
-    /// # Errors
-    /// If the HTTP client cannot use the TLS configuration.
-    pub fn new(
-        addresses: Vec<String>,
-        tls: ClientConfig,
-        bearer: Option<&BearerToken>,
-        clock: Arc<dyn Clock>,
-        entropy: Arc<dyn Entropy>,
-    ) -> Result<Self, ClientError> {
-        Self::through(None, addresses, tls, bearer, clock, entropy)
-    }
-
-    /// As [`Self::new`], but connects to a Unix socket if one is given. See [`SOCKET_VARIABLE`].
-    #[doc(hidden)]
-    pub fn through(
-        socket: Option<&std::path::Path>,
-        addresses: Vec<String>,
-        tls: ClientConfig,
-        bearer: Option<&BearerToken>,
-        clock: Arc<dyn Clock>,
-        entropy: Arc<dyn Entropy>,
-    ) -> Result<Self, ClientError> {
-        let builder = match socket {
-            #[cfg(unix)]
-            Some(socket) => reqwest::Client::builder().unix_socket(socket),
-            _ => reqwest::Client::builder(),
-        };
-        let http = builder
-            .tls_backend_preconfigured(tls)
-            .https_only(true)
-            .no_proxy()
-            .connect_timeout(CONNECT_TIMEOUT)
-            .tcp_keepalive(CONNECT_TIMEOUT)
-            .tcp_keepalive_interval(CONNECT_TIMEOUT)
-            .tcp_keepalive_retries(PROBES_MAX)
-            .redirect(reqwest::redirect::Policy::none())
-            .build()
-            .map_err(ClientError::Setup)?;
-        let authorization = bearer.and_then(|bearer| {
-            let mut value = HeaderValue::from_str(&format!("Bearer {}", bearer.reveal().expose())).ok()?;
-            value.set_sensitive(true);
-            Some(Secret::new(value))
-        });
-        Ok(Self {
-            http,
-            addresses: Mutex::new(addresses),
-            authorization,
-            clock,
-            entropy,
-            timeout: REQUEST_TIMEOUT,
-            view: View::Fresh,
-            lane: None,
-            notice: None,
-            discovers_nodes: true,
-        })
-    }
-
     /// Streams events over QUIC, falling back to HTTPS if UDP is blocked.
     #[must_use]
     pub fn with_lane(mut self, lane: EventLane) -> Self {

@@ -204,7 +204,6 @@ impl Supervisor {
         let placeholder_listener = PlaceholderListener::open(dir).map_err(system("watch the placeholders"))?;
 
         let group = create_group(&spec, &setup);
-        let me = std::process::id().cast_signed();
         let (streams, stdout, stderr) = Streams::open(dir, spec.output, &setup).map_err(system("create a pipe"))?;
         let (requests_out, requests) = process::pipe(OFlag::O_NONBLOCK).map_err(system("create a pipe"))?;
         let (reports, reports_in) = process::pipe(OFlag::O_NONBLOCK).map_err(system("create a pipe"))?;
@@ -231,14 +230,14 @@ impl Supervisor {
         };
         drop((stdout, stderr, requests_out, reports_in));
 
-        let nonce = nonce();
+        let (nonce, me) = (nonce(), std::process::id().cast_signed());
         let control = ControlServer::bind(dir, nonce.clone()).map_err(system("bind the control socket"))?;
         let identity = identity(&spec, me, guard.as_raw(), nonce, namespace, &group);
         record::write_atomic(dir, record::IDENTITY_FILE, &identity).map_err(system("write the identity"))?;
 
-        let missing = missing_isolation(&group, namespace);
         Ok(Self {
             dir: dir.to_owned(),
+            missing: missing_isolation(&group, namespace),
             lifecycle: Lifecycle::new(&spec),
             peak_memory: PeakMemory::default(),
             warning: Warning::of(&spec),
@@ -261,7 +260,6 @@ impl Supervisor {
             signals,
             timer: clock::Timer::new().map_err(os("create a timer"))?,
             ready_pipe: Some(ready_pipe),
-            missing,
             deadlines: None,
             started_boot_ms: None,
             main_status: (None, None),

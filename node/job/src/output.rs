@@ -107,6 +107,8 @@ pub(crate) struct OutputSaver {
     requested: Arc<LeaseRequested>,
     job: Job,
     workspace_outputs: Vec<String>,
+    /// By the paths of their outputs.
+    patterns: OnceLock<BTreeMap<String, Pattern>>,
     uploaded: Mutex<UploadState>,
     /// When the last upload must be done.
     deadline_ms: OnceLock<u64>,
@@ -138,6 +140,7 @@ impl OutputSaver {
                 .clone()
                 .unwrap_or_default(),
             uploaded: Mutex::default(),
+            patterns: OnceLock::new(),
             deadline_ms: OnceLock::new(),
             saved: tokio::sync::OnceCell::new(),
         });
@@ -247,6 +250,12 @@ impl OutputSaver {
             );
             return false;
         }
+        self.warn_of_gaps();
+        true
+    }
+
+    /// Tells the tenant what the saved outputs lack.
+    fn warn_of_gaps(&self) {
         let is_missing = |output: &&Output| {
             let pattern = self.pattern(output);
             let stop_at_match: &mut VisitRun<'_, '_> = &mut |entry, _| match &pattern {
@@ -293,7 +302,6 @@ impl OutputSaver {
                 self.context.report(self.run, &text);
             }
         }
-        true
     }
 
     fn located(&self, output: &Output, path: &str) -> String {
@@ -304,15 +312,21 @@ impl OutputSaver {
     }
 
     /// Returns an output's pattern, unless a file has that very name.
-    fn pattern(&self, output: &Output) -> Option<Pattern> {
+    fn pattern(&self, output: &Output) -> Option<&Pattern> {
         let named = || files::output_paths(&self.context, self.run, &self.located(output, &output.path));
-        Pattern::of(&output.path).filter(|_| !named().is_ok_and(|paths| !paths.is_empty()))
+        let compile = |output: &Output| Some((output.path.clone(), Pattern::of(&output.path)?));
+        let patterns = self
+            .patterns
+            .get_or_init(|| self.job.outputs.iter().filter_map(compile).collect());
+        patterns
+            .get(&output.path)
+            .filter(|_| !named().is_ok_and(|paths| !paths.is_empty()))
     }
 
     /// Returns an output's path, or the directory in which its pattern selects.
     fn root(&self, output: &Output) -> String {
         self.pattern(output)
-            .map_or_else(|| output.path.clone(), |pattern| pattern.root)
+            .map_or_else(|| output.path.clone(), |pattern| pattern.root.clone())
     }
 
     fn path_of(&self, output: &Output) -> String {

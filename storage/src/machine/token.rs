@@ -4,12 +4,13 @@
 
 use holdfast_proto::fields::Entity;
 use holdfast_proto::id::{LeaseId, TokenId};
+use holdfast_proto::lease::LeaseKind;
 use holdfast_proto::lease_token::LeaseToken;
 use holdfast_proto::setting::PERSONAL_TOKEN_LIFE_MAX;
 use holdfast_proto::tenant::Role;
 use holdfast_proto::time::Timestamp;
 
-use super::state::{Access, State};
+use super::state::{Access, Lease, State};
 
 impl State {
     /// Returns the person who signed in for a token, or created it while signed in.
@@ -29,6 +30,22 @@ impl State {
     #[must_use]
     pub fn lease_of_token(&self, token: TokenId) -> Option<LeaseId> {
         self.fields_of(&Entity::Token(token)).token_of
+    }
+
+    /// Whether a workload's token may release, requeue or enter a lease: a job of its owner, in its project if it has one.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn may_control(&self, token: TokenId, lease: LeaseId) -> bool {
+        let own = self
+            .access_tokens
+            .get(&token)
+            .and_then(|access| access.token.project.as_ref());
+        let found = self.leases.get(&self.array(lease).map_or(lease, |array| array.run()));
+        let is_job = |lease: &Lease| lease.requested.kind == LeaseKind::Job && self.workspace_of(lease.id()).is_none();
+        self.ownership(&Entity::Lease(lease)).owner == self.user_of(token)
+            && found.is_some_and(|lease| {
+                is_job(lease) && own.is_none_or(|own| lease.requested.project.as_ref() == Some(own))
+            })
     }
 
     /// Returns the token of a lease or an array's run, unless it was revoked or never issued.

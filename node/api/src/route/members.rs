@@ -9,6 +9,7 @@ use axum::response::Response;
 
 use super::Route;
 use super::openapi::verb;
+use crate::Api;
 use crate::auth::Caller;
 use crate::problem::Failure;
 
@@ -48,27 +49,61 @@ const OPEN: &[(&str, &str)] = &[
     ("delete", "services/{service}/keys/{token}"),
 ];
 
-/// Whether members may call the route.
-pub(super) fn is_open(route: &Route) -> bool {
-    let path = route
-        .path
-        .replace("/v1/volumes", "/v1/workspaces")
-        .replace("/v1/saved-images", "/v1/workspaces");
-    let has = |list: &str, word: &str| list.split(' ').any(|listed| listed == word);
-    path.strip_prefix("/v1/").is_some_and(|path| {
-        OPEN.iter()
-            .any(|(methods, paths)| has(methods, verb(&route.method)) && has(paths, path))
-    })
+/// What a workload's token may call among those, besides reads. Some of the others give access without a command.
+#[rustfmt::skip]
+const FOR_WORKLOADS: &[(&str, &str)] = &[
+    ("post", "leases quotes quotes/compare previews uploads"),
+    ("put", "uploads/chunks"),
+    ("post", "leases/{lease}/migrate leases/{lease}/rerun leases/{lease}/rerun/quote"),
+    ("delete", "leases/{lease} leases/{lease}/tasks/{index}"),
+];
+
+/// Who may call a route.
+#[derive(Clone, Copy)]
+pub(super) struct Openness {
+    to_members: bool,
+    to_workloads: bool,
 }
 
-pub(super) async fn guard(State(is_open): State<bool>, request: Request, next: Next) -> Result<Response, Failure> {
+impl Openness {
+    pub(super) fn of(route: &Route) -> Self {
+        let path = route
+            .path
+            .replace("/v1/volumes", "/v1/workspaces")
+            .replace("/v1/saved-images", "/v1/workspaces");
+        let (path, method) = (path.strip_prefix("/v1/").unwrap_or_default(), verb(&route.method));
+        let has = |list: &str, word: &str| list.split(' ').any(|listed| listed == word);
+        let is_in = |table: &[(&str, &str)]| {
+            table
+                .iter()
+                .any(|(methods, paths)| has(methods, method) && has(paths, path))
+        };
+        // An import is a WebSocket, and so a GET.
+        let is_read = method == "get" && !path.ends_with("/import");
+        Self {
+            to_members: is_in(OPEN),
+            to_workloads: is_read || is_in(FOR_WORKLOADS),
+        }
+    }
+}
+
+pub(super) async fn guard(
+    State((api, open)): State<(Api, Openness)>,
+    request: Request,
+    next: Next,
+) -> Result<Response, Failure> {
+    let Some(caller) = request.extensions().get::<Caller>().filter(|caller| caller.is_member()) else {
+        return Ok(next.run(request).await);
+    };
     // A historical read would give a member access to resources that are no longer shared.
     let mut query = request.uri().query().unwrap_or_default().split('&');
-    if !is_open || query.any(|pair| pair.starts_with("at=")) {
-        request
-            .extensions()
-            .get::<Caller>()
-            .map_or(Ok(()), Caller::reject_member)?;
+    if !open.to_members || query.any(|pair| pair.starts_with("at=")) {
+        caller.reject_member()?;
+    }
+    if !open.to_workloads && api.parts().committed.state().lease_of_token(caller.token).is_some() {
+        return Err(Failure::not_allowed(
+            "a workload's token only reads, and submits and releases jobs",
+        ));
     }
     Ok(next.run(request).await)
 }
@@ -80,7 +115,7 @@ mod tests {
     #[test]
     fn every_open_route_exists() {
         let table = crate::route::table();
-        for (methods, paths) in OPEN {
+        for (methods, paths) in OPEN.iter().chain(FOR_WORKLOADS) {
             for path in paths.split(' ').map(|path| format!("/v1/{path}")) {
                 let exists = |method| {
                     table

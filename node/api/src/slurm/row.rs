@@ -83,7 +83,13 @@ impl<'a> Rows<'a> {
     /// Adds a lease, or all tasks of an array, as far as the caller may see them.
     pub(super) fn add(&mut self, id: LeaseId) {
         match self.state.array(id) {
-            Some(array) => self.add_array(array),
+            Some(array) => {
+                let (before, rerun) = (self.rows.len(), Some(array.run()).filter(|run| *run != array.id));
+                self.add_array(array);
+                self.rows[before..]
+                    .iter_mut()
+                    .for_each(|row| row.rerun = rerun.map(|run| run.index));
+            }
             None => {
                 let row = self.of_lease(id);
                 self.rows.extend(row.filter(|row| self.is_wanted(row)));
@@ -118,7 +124,12 @@ impl<'a> Rows<'a> {
         };
         for index in array.spec().indexes_from(0) {
             let task = state.task(array, index);
-            match task.filter(|task| !array.runs.contains(&task.lease)) {
+            // A rerun records the outcome of a task that it leaves out under its own ID.
+            let history = state
+                .task_history(array.id, index)
+                .take_while(|other| other.index == index);
+            let started = history.filter(|other| !array.runs.contains(&other.lease)).last();
+            match started.filter(|started| task.is_some_and(|task| task.end_reason == started.end_reason)) {
                 Some(task) if is_queued(task.lease) => waiting.push(index),
                 Some(task) if task.end_reason.is_some() && self.ended_since_ms.is_none() => {}
                 Some(task) => {
@@ -173,6 +184,7 @@ impl<'a> Rows<'a> {
         }
         let (mut row, owner) = (SlurmJobView::default(), state.ownership(&Entity::Lease(id)).owner);
         let is_own = requested.tenant == self.tenant && owner == state.user_of(self.caller.token);
+        row.own_name = owner.filter(|_| is_own).map(str::to_owned);
         row.other_owner = (!is_own).then(|| owner.unwrap_or(requested.tenant.as_str()).to_owned());
         (row.id, row.is_ownerless, row.project) = (id.index, owner.is_none(), requested.project.clone());
         row.command = requested.workload.command.first().cloned().unwrap_or_default();
@@ -232,7 +244,7 @@ impl<'a> Rows<'a> {
             .chain(&bill.running)
             .filter(|line| line.epoch == lease.epoch);
         row.started_ms = lines.clone().next().map(|line| line.from.0);
-        row.elapsed_ms = crate::bill::elapsed_ms(lines).unwrap_or(0);
+        row.elapsed_ms = archive::elapsed_ms(lines).unwrap_or(0);
         let Some(reason) = lease.end_reason() else {
             "RUNNING".clone_into(&mut row.state);
             (row.started_ms, row.ended_ms) = (row.started_ms.or(Some(lease.since.0)), lease.expires.map(|at| at.0));
@@ -266,7 +278,7 @@ impl<'a> Rows<'a> {
         }
         (row.submitted_ms, row.ended_ms) = (ended.requested_at.0, Some(ended.ended_at.0));
         row.started_ms = lines.first().map(|line| line.from.0);
-        row.elapsed_ms = crate::bill::elapsed_ms(lines.into_iter()).unwrap_or(0);
+        row.elapsed_ms = archive::elapsed_ms(lines.into_iter()).unwrap_or(0);
         set_end(&mut row, ended.reason, ended.exit_code, exit);
         Some(row)
     }

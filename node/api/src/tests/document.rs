@@ -279,6 +279,8 @@ pub(super) async fn populated_world() -> (Arc<World>, LeaseId, LeaseId) {
     });
     world.write(lease, epoch, "hello\n", true);
     world.apply_as_node(passed_check(&world));
+    let setting = serde_json::from_value(json!({ "partition": ["gone", []] })).unwrap();
+    world.operate(Command::Set { setting });
     let secret = json!({ "secret": { "tenant": "default", "name": "gone", "sealed": { "key": "k", "data": "AAAA" } } });
     world.operate(Command::Set {
         setting: serde_json::from_value(secret).unwrap(),

@@ -437,7 +437,7 @@ pub struct LeaseView {
     /// When all its GPUs had last passed an active check.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub gpus_checked_ms: Option<u64>,
-    /// For how long it has run, in all its attempts.
+    /// Once it has ended: for how long it has run, in all its attempts.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub elapsed_ms: Option<u64>,
     /// The most host memory that one rank has used, without the page cache. Reported when a rank exits.

@@ -35,6 +35,12 @@ pub struct SlurmNode {
     /// How many GPUs it has of each model.
     #[schema(value_type = BTreeMap<String, u32>)]
     pub gpus: BTreeMap<Name, u32>,
+    /// How many of them leases hold.
+    #[serde(default)]
+    pub used_gpus: u32,
+    /// How much of its CPU they reserve.
+    #[serde(default)]
+    pub used_cpu_milli: u32,
     /// Its CPU, in thousandths of a core.
     pub cpu_milli: u32,
     /// Its memory.
@@ -80,6 +86,9 @@ pub struct SlurmJobView {
     /// The number of its array's first lease.
     #[serde(skip_serializing_if = "is_default")]
     pub array: Option<u64>,
+    /// The number of that array's latest rerun.
+    #[serde(skip_serializing_if = "is_default")]
+    pub rerun: Option<u64>,
     /// Its indexes in that array, such as `3` or `4-9,12%2`.
     #[serde(skip_serializing_if = "is_default")]
     pub indexes: String,
@@ -97,6 +106,9 @@ pub struct SlurmJobView {
     /// Its owner, or else its tenant; absent if that is the caller.
     #[serde(skip_serializing_if = "is_default")]
     pub other_owner: Option<String>,
+    /// Its owner, if that is the caller.
+    #[serde(skip_serializing_if = "is_default")]
+    pub own_name: Option<String>,
     /// It has no owner, so that only the login name tells its submitter from others.
     #[serde(skip_serializing_if = "is_default")]
     pub is_ownerless: bool,

@@ -5,6 +5,9 @@ use std::path::{Path, PathBuf};
 use globset::{GlobBuilder, GlobMatcher};
 use holdfast_proto::job::relative_parts;
 
+/// The daemon compiles each leading part of a pattern, so a longer path is a plain one.
+const PARTS_MAX: usize = 16;
+
 /// Selects entries below a directory.
 pub(super) struct Pattern {
     /// The components before the first wildcard.
@@ -16,8 +19,8 @@ pub(super) struct Pattern {
 impl Pattern {
     /// `None` for a plain path, and for one that is no valid pattern.
     pub(super) fn of(path: &str) -> Option<Self> {
-        let parts = relative_parts(path)?;
-        let first = parts.iter().position(|part| part.contains(['*', '?', '[']))?;
+        let parts = relative_parts(path).filter(|parts| parts.len() <= PARTS_MAX)?;
+        let first = parts.iter().position(|part| part.contains(['*', '?', '[', '{']))?;
         let matcher = |count| {
             let glob = GlobBuilder::new(&parts[..count].join("/"))
                 .literal_separator(true)
@@ -66,5 +69,6 @@ mod tests {
             assert!(pattern.matches(matching.as_ref()) && !pattern.matches(other.as_ref()));
         }
         assert!(Pattern::of("out/a.pt").is_none() && Pattern::of("out/[").is_none());
+        assert!(Pattern::of("{a,b}.pt").is_some() && Pattern::of(&"*/".repeat(600)).is_none());
     }
 }

@@ -236,6 +236,9 @@ fn activate(draft: &mut Draft, id: LeaseId) {
         attempt: placement.attempt,
         expires,
     });
+    if restart == Some(Restart::Anew) && lease.expires.is_some() {
+        super::reprice::restart(draft, &lease);
+    }
     if restart.is_some() {
         let starts = starts.unwrap_or(0).saturating_add(1);
         fields::change(draft, Entity::Lease(id), |fields| fields.starts = Some(starts));

@@ -48,7 +48,10 @@ pub(super) fn issue(draft: &mut Draft, lease: LeaseId) {
         expires: None,
         note: format!("the workload of {lease}"),
     };
-    if is_private_to(state, lease, owner.as_deref()) {
+    // An administrator may start a removed member's workspace, or rerun their array.
+    let tenant = &found.requested.tenant;
+    let is_removed = |user: &str| state.membership(tenant, user).is_some() && !state.is_member(tenant, user);
+    if is_private_to(state, lease, owner.as_deref()) && !owner.as_deref().is_some_and(is_removed) {
         let entity = Entity::Token(access.token);
         draft.emit(Event::AccessTokenCreated(access));
         fields::change(draft, entity, |fields| {
@@ -86,23 +89,22 @@ pub(super) fn authorize(
     command: &Command,
     owner: Option<&str>,
 ) -> Result<(), Rejection> {
-    let owner_of = |lease| state.ownership(&Entity::Lease(lease)).owner;
     let forbidden = || Rejection::OriginNotAllowed {
         who: format!("the workload that holds {token}"),
         command: command.name().to_owned(),
     };
-    let affected = match command {
-        Command::CreateLease(_) | Command::CreateLeaseWith(_) => owner,
-        Command::ReleaseLease { lease } | Command::MigrateLease { lease, .. } => owner_of(*lease),
+    let is_allowed = match command {
+        Command::CreateLease(_) | Command::CreateLeaseWith(_) => owner == state.user_of(token),
+        Command::ReleaseLease { lease } | Command::MigrateLease { lease, .. } => state.may_control(token, *lease),
         Command::Set { setting } => match &**setting {
-            Setting::Gate(GateAction::ReleaseTask(task)) => owner_of(task.array),
+            Setting::Gate(GateAction::ReleaseTask(task)) => state.may_control(token, task.array),
             // A lease that reads a volume in use begins with a snapshot of it.
             Setting::Volume(_, action) if matches!(**action, VolumeAction::RequestSnapshot) => return Ok(()),
             _ => return Err(forbidden()),
         },
         _ => return Err(forbidden()),
     };
-    match affected == state.user_of(token) {
+    match is_allowed {
         true => Ok(()),
         false => Err(CustomerProblem::OwnerOnly.into()),
     }

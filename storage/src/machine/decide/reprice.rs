@@ -10,7 +10,7 @@ use holdfast_proto::fields::Entity;
 use holdfast_proto::id::LeaseId;
 use holdfast_proto::lease::EndReason;
 use holdfast_proto::rejection::Rejection;
-use holdfast_proto::time::Timestamp;
+use holdfast_proto::time::{Span, Timestamp};
 
 use super::super::billing::review::metered_at;
 use super::super::draft::Draft;
@@ -79,6 +79,14 @@ pub(super) fn renew(draft: &mut Draft, lease: &Lease) -> Result<(), Rejection> {
         );
     }
     Ok(())
+}
+
+/// Prices a start that has the whole duration again. Otherwise a job that requeues itself would keep its price for ever.
+pub(super) fn restart(draft: &mut Draft, lease: &Lease) {
+    let (state, tariff) = (draft.state(), draft.state().cluster.tariff);
+    if lease.requested.tariff < tariff && state.rate_under(lease, tariff).is_ok() {
+        set_repricings(draft, lease.id(), vec![Repricing::Renewal { tariff, after: Span(0) }]);
+    }
 }
 
 /// Gives services notice of the current tariff, and moves leases to the tariffs whose time has come.

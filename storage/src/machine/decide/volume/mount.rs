@@ -116,10 +116,11 @@ fn check_root(volume: VolumeRef<'_>, mount: &Mount, create: &CreateLease, job: &
 
 fn check_writer(state: &State, volume: VolumeRef<'_>, create: &CreateLease, fields: &Fields) -> Result<(), Rejection> {
     require(volume.name.kind != VolumeKind::Image, volume, "writable", "read-only")?;
-    let is_single_node = match create.request.is_cpu_only() {
-        true => !fields.may_span(&create.request),
-        false => create.request.single_node || create.request.devices_max <= 1,
-    };
+    let is_single_node =
+        match create.request.is_cpu_only() && state.cluster.level >= holdfast_proto::version::RELEASE_0_4 {
+            true => !fields.may_span(&create.request),
+            false => create.request.single_node || create.request.devices_max <= 1,
+        };
     require(
         is_single_node,
         volume,

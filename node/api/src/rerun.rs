@@ -21,7 +21,7 @@ use holdfast_storage::machine::State as Machine;
 use holdfast_storage::machine::array::Array;
 
 use self::source::Source;
-use super::Rerun;
+use crate::array::Rerun;
 use crate::auth::Caller;
 use crate::body::{IdempotencyKey, JsonBody};
 use crate::command::{dry_run, issue};
