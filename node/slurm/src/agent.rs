@@ -1,13 +1,14 @@
 //! Runs a Slurm job inside its lease, with the tenant's rights.
 //!
 //! Each rank starts as an agent (`rank`). The agents exchange their ports, and each writes a file (`job`) by which `srun` finds
-//! them. Rank 0 runs the script and grants steps (`step`), and every agent runs the tasks that `srun` sends it (`task`). A client
+//! them. Rank 0 runs the `script` and grants steps (`step`), and every agent runs the tasks that `srun` sends it (`task`). A client
 //! outside the job reaches it through `exec`, with the verbs of `remote`.
 
 mod job;
 mod message;
 mod rank;
 mod remote;
+mod script;
 mod srun;
 mod state;
 mod step;
@@ -34,6 +35,11 @@ pub fn main(words: &[String]) -> Result<u8, Error> {
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Prints a line of `srun` in one write, because many of them may share a file. That may be a closed pipe.
+fn say(text: std::fmt::Arguments<'_>) {
+    let _ = std::io::Write::write_all(&mut std::io::stderr(), format!("srun: {text}\n").as_bytes());
 }
 
 /// Returns standard input, without the buffer that the CLI has locked.

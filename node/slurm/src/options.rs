@@ -107,6 +107,14 @@ impl Options {
         self.ignored.extend(new);
     }
 
+    /// Returns the first of these lists that was given without any item.
+    pub(crate) fn first_empty(&self, names: &[&str]) -> Option<&'static str> {
+        let mut given = self.given.iter().filter(|(name, _)| names.contains(name));
+        given
+            .find(|(_, value)| crate::hostlist::split(value).next().is_none())
+            .map(|(name, _)| *name)
+    }
+
     pub(crate) fn remove(&mut self, names: &[&str]) {
         self.given.retain(|(name, _)| !names.contains(name));
     }
@@ -123,8 +131,8 @@ impl Options {
     /// Rejects an `--mpi` that needs a PMI server.
     pub fn check_mpi(&self) -> Result<(), Error> {
         match self.get("mpi").filter(|kind| *kind != "none") {
-            Some(kind) => Err(Error::lacking(format_args!(
-                "--mpi={kind}, unlike mpirun in the script,"
+            Some(kind) => Err(Error::failed(format!(
+                "--mpi={kind} is not supported by Holdfast; start MPI programs with mpirun"
             ))),
             None => Ok(()),
         }

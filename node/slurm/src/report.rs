@@ -9,7 +9,6 @@ pub mod sinfo;
 pub mod squeue;
 
 use holdfast_client::wire::slurm::SlurmJobView;
-use holdfast_proto::array::ArraySpec;
 use jiff::tz::TimeZone;
 
 pub use self::filter::Filter;
@@ -42,8 +41,13 @@ impl Viewer {
 
 /// Returns the tasks that an item stands for; none unless it is of an array.
 pub fn indexes(job: &SlurmJobView) -> Vec<u32> {
-    let spec = job.array.and_then(|_| ArraySpec::parse(&job.indexes, Vec::new()).ok());
-    spec.map(|spec| spec.indexes_from(0).collect()).unwrap_or_default()
+    // Not an `ArraySpec`: what is left of an array may have more ranges than a request can.
+    let list = job.indexes.split('%').next().filter(|_| job.array.is_some());
+    let ranges = list.into_iter().flat_map(|list| list.split(',')).filter_map(|range| {
+        let (first, last) = range.split_once('-').unwrap_or((range, range));
+        Some(first.parse::<u32>().ok()?..=last.parse().ok()?)
+    });
+    ranges.flatten().collect()
 }
 
 /// Whether an item stands for tasks that have no lease yet, or never had one.

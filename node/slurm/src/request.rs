@@ -123,7 +123,8 @@ impl Counts {
             )));
         }
         let total = self.gpus.map_or(0, |gpus| gpus.total(count, tasks.max(count)));
-        if total % count != 0 || (matches!(self.gpus, Some(Gpus::PerTask(_))) && tasks % count != 0) {
+        if !total.is_multiple_of(count) || (matches!(self.gpus, Some(Gpus::PerTask(_))) && !tasks.is_multiple_of(count))
+        {
             return Err(unavailable(format_args!(
                 "{count} nodes cannot have equal shares of {total} GPUs"
             )));
@@ -140,7 +141,7 @@ impl Counts {
         if request.gpus_per_node > largest {
             let wanted = request.gpus_per_node;
             return Err(unavailable(format_args!(
-                "fewer than {count} nodes have {wanted} such GPUs"
+                "it needs {wanted} such GPUs on each node, and can get at most {largest}"
             )));
         }
         let of_gpus = self.cpus_per_gpu.map_or(0, |each| each.saturating_mul(total / count));

@@ -23,6 +23,9 @@ pub fn read(script: &[u8]) -> Result<Directives, Error> {
              for instance: #!/bin/sh"
         }
         _ if script.contains(&0) => "Batch script contains a NUL character",
+        _ if script.contains(&b'\r') && !script.contains(&b'\n') => {
+            r"Batch script contains Mac line breaks (\r) instead of expected UNIX line breaks (\n); convert it with mac2unix"
+        }
         _ if script.windows(2).any(|pair| pair == b"\r\n") => {
             r"Batch script contains DOS line breaks (\r\n) instead of expected UNIX line breaks (\n); convert it with dos2unix"
         }
@@ -108,6 +111,7 @@ mod tests {
             ("true", "#!"),
             ("\u{feff}#!/bin/sh", "byte order mark"),
             ("#!/bin/sh\r\n", "DOS"),
+            ("#!/bin/sh\rtrue\r", "Mac"),
             ("#!/bin/sh\n#SBATCH -J 'a", "line 2"),
             ("#!/bin/sh\n#SBATCH hetjob", "heterogeneous"),
         ] {

@@ -205,6 +205,13 @@ impl LeaseArgs {
             ));
         }
         options.begin_ms = self.job.sweep.begin_ms(console)?;
+        let start_by = self
+            .start_by
+            .as_ref()
+            .and_then(|by| by.ms(console.clock.wall_ms(), &console.zone));
+        if start_by.zip(options.begin_ms).is_some_and(|(by, begin)| by <= begin) {
+            return Err(CliError::Usage("--begin must be earlier than --start-by".to_owned()));
+        }
         self.links.apply(&mut options);
         self.job
             .resolve(self.shape.place.tenant.as_ref(), &mut options, client)

@@ -10,6 +10,8 @@ use holdfast_client::Client;
 use holdfast_client::wire::array::{TaskStatus, TaskView};
 use holdfast_client::wire::lease::{LeaseAccepted, LeaseOrder, LeaseView, Quote};
 use holdfast_proto::array::ArraySpec;
+use holdfast_proto::id::LeaseId;
+use holdfast_proto::lease::EndReason;
 use holdfast_proto::time::Span;
 use reqwest::Method;
 use serde_json::json;
@@ -110,6 +112,17 @@ async fn count(
     array::tasks(view.id, false, client).try_fold(0, add).await.map(Some)
 }
 
+/// Whether the tasks of an ended rerun have succeeded. Its array has not while it has others that have not.
+async fn has_succeeded(
+    run: LeaseId,
+    tasks: Option<&ArraySpec>,
+    failed: bool,
+    client: &Client,
+) -> Result<bool, CliError> {
+    let ended: LeaseView = client.get(&format!("/v1/leases/{run}")).await?.body;
+    Ok(ended.end_reason == Some(EndReason::Failed) && count(&ended, tasks, failed, client).await? == Some(0))
+}
+
 fn limit(text: &str) -> Result<NonZeroU32, &'static str> {
     text.trim_start_matches('%')
         .parse()
@@ -179,7 +192,12 @@ pub(super) async fn rerun(args: RerunArgs, client: &Client, console: &mut Consol
             };
             attach_with(accepted.lease, options, client, console, &mut interrupts).await
         }
-        false => wait::attach(accepted.lease, args.quiet, client, console, &mut interrupts).await,
+        false => {
+            let exit_code = wait::attach(accepted.lease, args.quiet, client, console, &mut interrupts).await?;
+            let is_narrowed = exit_code != code::DONE && (tasks.is_some() || args.failed);
+            let is_done = is_narrowed && has_succeeded(accepted.lease, tasks.as_ref(), args.failed, client).await?;
+            Ok(if is_done { code::DONE } else { exit_code })
+        }
     }
 }
 

@@ -131,9 +131,20 @@ impl RunRequirements {
         let directory = public.join(PROGRAMS_DIR);
         fs::create_dir_all(&directory).and_then(|()| fs::set_permissions(&directory, Permissions::from_mode(0o755)))?;
         let program = Vec::from_iter(program.iter().map(|word| quoted(word))).join(" ");
+        // Other shells drop exported Bash functions, such as `module`. With -p, Bash only passes them on.
+        let image = setup
+            .container
+            .as_ref()
+            .and_then(|container| container.image.as_deref());
+        let root = image.unwrap_or("/".as_ref()).canonicalize()?;
+        let has_bash = root
+            .join("bin/bash")
+            .canonicalize()
+            .is_ok_and(|real| real.starts_with(&root));
+        let shell = if has_bash { "/bin/bash -p" } else { "/bin/sh" };
         let commands = slurm::COMMANDS.map(|name| (name, name));
         for (name, verb) in commands.into_iter().chain([(slurm::AGENT_PROGRAM, slurm::AGENT)]) {
-            let script = format!("#!/bin/sh\nexec {program} slurm {verb} \"$@\"\n");
+            let script = format!("#!{shell}\nexec {program} slurm {verb} \"$@\"\n");
             write_public(&directory.join(name), script.as_bytes(), 0o755)?;
             if self.is_containerized && name == verb {
                 write_public(&public.join("bin").join(name), script.as_bytes(), 0o755)?;

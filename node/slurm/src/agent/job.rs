@@ -22,7 +22,7 @@ use crate::{CLUSTER_NAME, hostlist, units};
 const JOB_FILE: &str = "job.json";
 /// Exists once the agent is stopping the job.
 const STOPPING_FILE: &str = "stopping";
-pub(super) const POLL: Duration = Duration::from_millis(50);
+const POLL: Duration = Duration::from_millis(50);
 /// Tools create the directories of a job's output only once they know its ID, and a file server's clients cache absence.
 const DIRECTORY_POLLS: u32 = 100;
 

@@ -1,10 +1,8 @@
 //! The first process of each rank: it meets the others, serves `srun`, and on rank 0 runs the script.
 
-use std::fs::{self, DirBuilder, File};
+use std::fs::{self, DirBuilder};
 use std::io;
 use std::os::unix::fs::DirBuilderExt;
-use std::path::Path;
-use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -17,9 +15,8 @@ use super::job::{self, Job, variable};
 use super::message::{Host, Message, Outcome, Scope};
 use super::state::{Agent, Phase};
 use super::step::StepRequest;
-use super::{on_signals, task};
+use super::{on_signals, script, task};
 use crate::Error;
-use crate::environment::Variables;
 use crate::launch::{self, Launch};
 
 /// An allocation whose client has gone ends after this long.
@@ -33,6 +30,7 @@ pub(super) fn run() -> Result<u8, Error> {
     // An earlier attempt may have left it.
     let _ = fs::remove_dir_all(&directory);
     DirBuilder::new().mode(0o700).create(&directory)?;
+    super::raise_file_limit();
     let listener = channel::listen(0)?;
     let host = Host {
         name: own.node.clone(),
@@ -65,7 +63,7 @@ pub(super) fn run() -> Result<u8, Error> {
             waiting.change(|state| state.outcome = state.outcome.or((!state.is_held).then_some(Outcome::Code(1))));
         });
     } else {
-        start_script(waiting, &script, exported)?;
+        script::start(waiting, &script, exported)?;
     }
     let state = agent.wait_until(|state| state.is_over());
     for other in others.iter_mut().filter(|_| state.phase == Phase::Running) {
@@ -116,54 +114,6 @@ fn await_leader(agent: &Agent, mut leader: Channel) {
         drop(agent.wait_until(|state| state.phase > Phase::Running));
     }
     agent.change(|state| state.outcome = Some(Outcome::Code(0)));
-}
-
-fn start_script(agent: Arc<Agent>, script: &[u8], exported: Variables) -> io::Result<()> {
-    let (job, launch) = (&agent.job, &agent.job.launch);
-    let directory = Path::new(&launch.job.directory);
-    if let Err(error) = fs::read_dir(directory) {
-        let error = job::at(directory, &error);
-        return Err(io::Error::other(format!("{error}; it must be shared with this node")));
-    }
-    let path = |pattern: &str| directory.join(job.symbols().expand(pattern));
-    let (output_path, error_path) = (path(&launch.job.output), path(&launch.job.error));
-    let output = job::open_output(&output_path, launch.appends)?;
-    let error = match launch.job.error.is_empty() || error_path == output_path {
-        true => output.try_clone()?,
-        false => job::open_output(&error_path, launch.appends)?,
-    };
-    let input = (!launch.job.input.is_empty()).then(|| path(&launch.job.input));
-    let input = input
-        .map(|path| File::open(&path).map_err(|error| job::at(&path, &error)))
-        .transpose()?;
-    eprintln!("The job's output is in {}", output_path.display());
-    let mut command = Command::new(job::create("slurm_script", script, 0o700)?);
-    command
-        .args(&launch.arguments)
-        .current_dir(directory)
-        .env_clear()
-        .envs(job.script_variables(exported));
-    command
-        .stdin(input.map_or_else(Stdio::null, Stdio::from))
-        .stdout(output)
-        .stderr(error.try_clone()?);
-    let mut log = error.try_clone()?;
-    agent.change(|state| state.log = Some(error));
-    match agent.spawn(&mut command, None) {
-        Ok(child) => {
-            let report = |agent: &Agent, outcome| agent.change(|state| state.outcome = Some(outcome));
-            std::thread::spawn(move || agent.reap(child, |outcome| report(&agent, outcome)));
-        }
-        Err(error) => {
-            let first = String::from_utf8_lossy(script.split(|byte| *byte == b'\n').next().unwrap_or_default());
-            io::Write::write_all(
-                &mut log,
-                format!("slurmstepd: error: cannot run {first}: {error}\n").as_bytes(),
-            )?;
-            agent.change(|state| state.outcome = Some(Outcome::of_failure(&error)));
-        }
-    }
-    Ok(())
 }
 
 fn serve(agent: &Arc<Agent>, message: Message, mut channel: Channel) -> io::Result<()> {

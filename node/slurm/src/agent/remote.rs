@@ -53,11 +53,8 @@ pub(super) fn enter(name: &str) -> Result<u8, Error> {
     fs::remove_file(path)?;
     if std::env::set_current_dir(&stash.directory).is_err() {
         let fallback = std::path::Path::new(&job.launch.job.directory);
-        eprintln!(
-            "srun: {} is not shared with the job; running in {}",
-            stash.directory.display(),
-            fallback.display()
-        );
+        let (named, shown) = (stash.directory.display(), fallback.display());
+        super::say(format_args!("{named} is not shared with the job; running in {shown}"));
         std::env::set_current_dir(fallback).map_err(|error| job::at(fallback, &error))?;
     }
     let (mut options, mut variables) = (Options::default(), job.with_exported(stash.variables));

@@ -12,13 +12,16 @@ use nix::libc::{SIGALRM, SIGCONT, SIGHUP, SIGINT, SIGKILL, SIGQUIT, SIGTERM, SIG
 
 use self::output::Outputs;
 use self::tasks::Planned;
-use super::job::{self, Job, POLL};
+use super::job::{self, Job};
 use super::message::{Data, Message, Outcome, Scope, Stream};
 use super::step::{Step, StepRequest};
-use super::{on_signals, task};
+use super::{on_signals, say, task};
 use crate::environment::Variables;
 use crate::options::Options;
 use crate::{Error, units};
+
+/// One each second. The cluster notices a lost node within seconds, and then freezes or stops this process.
+const LOST_NODE_POLLS: u32 = 60;
 
 enum Event {
     /// With the task's place among the planned ones.
@@ -89,7 +92,7 @@ fn check_container(job: &Job, options: &Options) -> Result<(), Error> {
 fn notify_once(ignored: &[&str]) {
     let is_new = |name: &&str| job::create(&format!("ignored-{name}"), b"", 0o600).is_ok();
     if let Some(notice) = Options::notice(&Vec::from_iter(ignored.iter().copied().filter(is_new))) {
-        eprintln!("srun: {notice}");
+        say(format_args!("{notice}"));
     }
 }
 
@@ -119,10 +122,20 @@ impl Policy {
     }
 }
 
-/// A failure here would fail the script, and so the job. If a node is lost, the cluster instead starts the job again.
-fn await_stop() -> Outcome {
-    while !Job::is_stopping() {
-        std::thread::sleep(POLL);
+/// Ends a step on a node to which a task's connection has failed. A failure would fail the script, and so the job, whereas the
+/// cluster starts the job again if the node is lost. So this waits for the node's agent or for that stop.
+fn give_up(job: &Job, node: usize, step: u32) -> Outcome {
+    let kill = Message::Signal(SIGKILL, Scope::Step(step));
+    for _ in 0..LOST_NODE_POLLS {
+        if Job::is_stopping()
+            || job
+                .request(node, &kill)
+                .and_then(|mut agent| agent.receive::<Message>())
+                .is_ok()
+        {
+            break;
+        }
+        std::thread::sleep(Duration::from_secs(1));
     }
     Outcome::Signal(SIGKILL)
 }
@@ -132,10 +145,10 @@ fn reserve(job: &Job, request: StepRequest) -> io::Result<(Channel, Step)> {
     loop {
         match channel.receive()? {
             Message::Granted(step) => return Ok((channel, step)),
-            _ => eprintln!(
-                "srun: Job {} step creation temporarily disabled, retrying (Requested nodes are busy)",
+            _ => say(format_args!(
+                "Job {} step creation temporarily disabled, retrying (Requested nodes are busy)",
                 job.id
-            ),
+            )),
         }
     }
 }
@@ -146,7 +159,7 @@ fn run_on_terminal(job: &Job, planned: &[Planned]) -> Result<u8, Error> {
         return Err(Error::lacking("--pty for another node, from inside a job,"));
     };
     if planned.len() > 1 {
-        eprintln!("srun: with --pty, only task 0 runs");
+        say(format_args!("with --pty, only task 0 runs"));
     }
     // The terminal sends these to the task too.
     on_signals(&[SIGINT, SIGQUIT], drop)?;
@@ -180,7 +193,7 @@ fn run(job: &Job, step: &Step, planned: &[Planned], outputs: &Outputs, policy: &
     super::raise_file_limit();
     let input: Box<dyn Read + Send> = match policy.input.as_deref() {
         None => Box::new(super::stdin()?),
-        Some(name) if name == "none" => Box::new(io::empty()),
+        Some("none") => Box::new(io::empty()),
         Some(name) if name.parse::<u32>().is_ok() => Box::new(super::stdin()?),
         Some(name) => Box::new(std::fs::File::open(name).map_err(|error| job::at(name.as_ref(), &error))?),
     };
@@ -201,11 +214,9 @@ fn run(job: &Job, step: &Step, planned: &[Planned], outputs: &Outputs, policy: &
             scope.spawn(move || {
                 let outcome = receiver.and_then(|receiver| relay(at, receiver, outputs, &events));
                 let outcome = outcome.unwrap_or_else(|| {
-                    eprintln!(
-                        "srun: error: lost task {} on {}",
-                        planned[at].id, job.hosts[planned[at].node].name
-                    );
-                    await_stop()
+                    let (Planned { id, node, .. }, outcome) = (&planned[at], give_up(job, planned[at].node, step.id));
+                    say(format_args!("error: lost task {id} on {}", job.hosts[*node].name));
+                    outcome
                 });
                 drop(events.send(Event::Exited(at, outcome)));
             });
@@ -285,7 +296,7 @@ fn supervise(
             }
         };
         if terminates && left > 0 && !std::mem::replace(&mut is_terminating, true) {
-            eprintln!("srun: Terminating StepId={}.{}", job.id, step.id);
+            say(format_args!("Terminating StepId={}.{}", job.id, step.id));
             signal(SIGTERM);
             later(Some(job.launch.kill_wait_ms), Event::Kill);
         }
@@ -299,11 +310,8 @@ fn report(job: &Job, task: &Planned, outcome: Outcome) {
         Outcome::Code(code) => format!("Exited with exit code {code}"),
         Outcome::Signal(signal) => format!("Killed by signal {signal}"),
     };
-    // Standard error may be a closed pipe.
-    let _ = writeln!(
-        io::stderr(),
-        "srun: error: {}: task {}: {how}",
-        job.hosts[task.node].name,
-        task.id
-    );
+    say(format_args!(
+        "error: {}: task {}: {how}",
+        job.hosts[task.node].name, task.id
+    ));
 }

@@ -7,6 +7,7 @@ use std::process::{Child, Command};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use holdfast_base::env::{Clock, OsClock};
 use nix::libc::{SIGKILL, SIGTERM};
 use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process, kill_process_group, waitid};
 
@@ -14,6 +15,9 @@ use super::job::Job;
 use super::lock;
 use super::message::{Outcome, Scope};
 use super::step::Step;
+
+/// The lease's time begins a moment before or after the agent's.
+const EXPIRY_SLACK_S: u64 = 5;
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Phase {
@@ -167,7 +171,15 @@ impl Agent {
     /// Sends SIGTERM to everything, and SIGKILL after a while.
     pub(super) fn terminate(self: &Arc<Self>) {
         let (job, agent) = (&self.job, self.clone());
-        let why = if job.is_requeued() { " DUE TO JOB REQUEUE" } else { "" };
+        let end_s = job
+            .variables
+            .get("SLURM_JOB_END_TIME")
+            .and_then(|text| text.parse::<u64>().ok());
+        let why = match end_s.is_some_and(|end_s| end_s.abs_diff(OsClock.wall_ms() / 1_000) <= EXPIRY_SLACK_S) {
+            _ if job.is_requeued() => " DUE TO JOB REQUEUE",
+            true => " DUE TO TIME LIMIT",
+            false => "",
+        };
         self.change(|state| {
             if state.phase < Phase::Terminating {
                 if let Some(log) = &mut state.log {

@@ -11,6 +11,18 @@ use crate::options::Options;
 use crate::request::dependency::JobId;
 use crate::request::hosts;
 
+const SELECTORS: [&str; 9] = [
+    "jobs",
+    "user",
+    "name",
+    "partition",
+    "account",
+    "accounts",
+    "nodelist",
+    "state",
+    "states",
+];
+
 /// An empty list selects all.
 #[derive(Debug, Default)]
 pub struct Filter {
@@ -59,11 +71,11 @@ impl Filter {
             states: Vec::new(),
         };
         // An empty variable in a script must not select every job.
-        if let Some(name) = ["jobs", "user", "name"]
-            .into_iter()
-            .find(|name| options.get(name) == Some(""))
-        {
+        if let Some(name) = options.first_empty(&SELECTORS) {
             return Err(Error::invalid(name));
+        }
+        if let Some(word) = ids.iter().find(|word| crate::hostlist::split(word).next().is_none()) {
+            return Err(Error::failed(format!("Invalid job id: '{word}'")));
         }
         filter.users.extend(options.has("me").then(|| viewer.login.clone()));
         for name in list(&["states", "state"]) {
@@ -98,7 +110,10 @@ impl Filter {
         let any = |list: &[String], is: &dyn Fn(&str) -> bool| list.is_empty() || list.iter().any(|item| is(item));
         let is_user = |name: &str| match name == viewer.login || name.parse() == Ok(viewer.uid) {
             true => viewer.owns(job),
-            false => [viewer.user(job), viewer.user(job).split('@').next().unwrap_or_default()].contains(&name),
+            false => {
+                let mut names = job.own_name.as_deref().into_iter().chain([viewer.user(job)]);
+                names.any(|user| user == name || user.split('@').next() == Some(name))
+            }
         };
         any(&self.users, &is_user)
             && any(&self.names, &|name| name == job.job.name)
@@ -111,12 +126,7 @@ impl Filter {
     }
 
     fn narrow(&self, job: &mut SlurmJobView) -> bool {
-        let (id, array) = (job.id, job.array);
-        let named = Vec::from_iter(
-            self.ids
-                .iter()
-                .filter(|named| named.number == id || Some(named.number) == array),
-        );
+        let named = Vec::from_iter(self.ids.iter().filter(|named| named.names(job)));
         if self.ids.is_empty() || named.iter().any(|named| named.tasks.is_none()) {
             return true;
         }

@@ -10,7 +10,7 @@ use crate::{Error, hostlist};
 const FIELDS: Fields = Fields(
     "P|partition|PARTITION R|partitionname|PARTITION a|available|AVAIL l|time|TIMELIMIT D|nodes|NODES N|nodelist|NODELIST \
      n|nodehost|HOSTNAMES|nodeaddr t|statecompact|STATE T|statelong|STATE G|gres|GRES c|cpus|CPUS m|memory|MEMORY \
-     f|features|AVAIL_FEATURES F|nodeaiot|NODES(A/I/O/T)",
+     -|gresused|GRES_USED C|cpusstate|CPUS(A/I/O/T) f|features|AVAIL_FEATURES F|nodeaiot|NODES(A/I/O/T)",
 );
 const DEFAULT: &str = "%9P %.5a %.10l %.6D %.6t %N";
 const LONG: &str = "%9P %.5a %.10l %.6D %.11T %.4c %.7m %24G %N";
@@ -50,6 +50,7 @@ fn of_node(field: &str, node: &SlurmNode, partition: &str, is_default: bool) -> 
                 .map(|(model, count)| format!("gpu:{model}:{count}"))
                 .collect(),
         ),
+        "gresused" => format!("gpu:{}", node.used_gpus),
         "features" => list(node.gpus.keys().map(ToString::to_string).collect()),
         "cpus" => (node.cpu_milli / 1_000).to_string(),
         "memory" => node.memory_mib.to_string(),
@@ -70,6 +71,15 @@ fn of_nodes(field: &str, nodes: &[&SlurmNode]) -> String {
         count(&["idle"]),
         nodes.len(),
     ) {
+        ("cpusstate", ..) => {
+            let (mut used, mut other, mut all) = (0, 0, 0);
+            for node in nodes {
+                let (cores, held) = (node.cpu_milli / 1_000, node.used_cpu_milli / 1_000);
+                let is_open = ["idle", "mixed", "allocated"].contains(&node.state.as_str());
+                (used, other, all) = (used + held, other + if is_open { 0 } else { cores - held }, all + cores);
+            }
+            format!("{used}/{}/{other}/{all}", all - used - other)
+        }
         ("nodes", .., all) => all.to_string(),
         ("nodeaiot", busy, idle, all) => format!("{busy}/{idle}/{}/{all}", all - busy - idle),
         _ => hostlist::compress(&Vec::from_iter(nodes.iter().map(|node| &node.name))),

@@ -62,10 +62,26 @@ fn sacct_shows_own_jobs_with_their_batch_step() {
 
 #[test]
 fn an_empty_value_selects_nothing() {
-    for line in ["--name=", "--user=", "--state=sleepy"] {
+    for line in [
+        "--name=",
+        "--user=,",
+        "--me --partition=",
+        "--account=",
+        "--nodelist=",
+        "--state=",
+        "--state=sleepy",
+    ] {
         assert!(
             Filter::read(&parse("scancel", line).unwrap().0, &[], &viewer()).is_err(),
             "{line}"
         );
     }
+}
+
+#[test]
+fn an_empty_id_is_rejected_and_scattered_tasks_are_all_counted() {
+    assert!(Filter::read(&crate::options::Options::default(), &[String::new()], &viewer()).is_err());
+    let (mut job, odd) = (jobs().remove(2), Vec::from_iter((1..20_000).step_by(2)));
+    job.indexes = holdfast_proto::array::format_indexes(odd.clone()) + "%1";
+    assert_eq!(indexes(&job), odd);
 }

@@ -1,5 +1,6 @@
 //! Job IDs, and the value of `--dependency`.
 
+use holdfast_client::wire::slurm::SlurmJobView;
 use holdfast_proto::array::ArraySpec;
 
 use crate::Error;
@@ -13,6 +14,11 @@ pub struct JobId {
 }
 
 impl JobId {
+    /// Whether its number is that of a job, of the job's array, or of that array's rerun.
+    pub fn names(&self, job: &SlurmJobView) -> bool {
+        [Some(job.id), job.array, job.rerun].contains(&Some(self.number))
+    }
+
     pub fn parse(text: &str) -> Result<Self, Error> {
         let parse = || {
             let (job, step) = text

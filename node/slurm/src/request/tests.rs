@@ -15,7 +15,10 @@ fn site() -> SlurmSite {
         })
     };
     let nodes = Vec::from_iter((0..6).map(node));
-    serde_json::from_value(serde_json::json!({ "aliases": { "big": ["h100"] }, "nodes": nodes, "is_trusted": true, "roots": [] })).unwrap()
+    serde_json::from_value(
+        serde_json::json!({ "aliases": { "big": ["h100"] }, "nodes": nodes, "is_trusted": true, "roots": [] }),
+    )
+    .unwrap()
 }
 
 fn fit(line: &str) -> Result<Request, Error> {

@@ -132,7 +132,7 @@ fn every_noun_has_the_standard_verbs_that_apply() {
             "event" | "payment" => "list create",
             "storage" | "topology" => "show delete",
             "tariff" | "storefront" | "email" | "maintenance" => "show",
-            "cluster" | "credit" | "experts" | "health" => "",
+            "cluster" | "credit" | "experts" | "health" | "slurm" => "",
             _ => "list show create delete",
         };
         let has = |verb: &&str| noun.get_subcommands().any(|one| one.get_name() == *verb);

@@ -14,6 +14,9 @@ use crate::command::error::CliError;
 use crate::command::lease_ref::{self, LeaseRef};
 use crate::command::terminal::Console;
 
+/// A time that is typed to the minute may have begun.
+const BEGIN_SLACK_MS: u64 = 60_000;
+
 /// How many tasks run, and when.
 #[derive(Debug, Args)]
 pub(in crate::command) struct SweepArgs {
@@ -59,11 +62,14 @@ fn dependency(text: &str) -> Result<LeaseRef, String> {
 
 impl SweepArgs {
     pub(in crate::command) fn begin_ms(&self, console: &Console<'_>) -> Result<Option<u64>, CliError> {
-        let at = self
-            .begin
-            .as_ref()
-            .map(|begin| begin.ms(console.clock.wall_ms(), &console.zone));
-        at.map(|at| at.ok_or_else(|| CliError::Usage("--begin is out of range".to_owned())))
+        let now_ms = console.clock.wall_ms();
+        // A mistyped year would otherwise spend money at once.
+        let at = self.begin.as_ref().map(|begin| {
+            begin
+                .ms(now_ms, &console.zone)
+                .filter(|at| at + BEGIN_SLACK_MS >= now_ms)
+        });
+        at.map(|at| at.ok_or_else(|| CliError::Usage("--begin is in the past, or out of range".to_owned())))
             .transpose()
     }
 

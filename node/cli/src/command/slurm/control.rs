@@ -23,7 +23,7 @@ pub(super) async fn scancel(call: &Call, client: &Client, console: &mut Console<
         &call.options,
         Filter::read(&call.options, &call.operands, &call.viewer)?,
     );
-    if filter.is_empty() || (filter.ids.is_empty() && !call.operands.is_empty()) {
+    if filter.is_empty() {
         return Err(Error::failed("No job identification provided"));
     }
     if filter.ids.is_empty() && filter.users.is_empty() {
@@ -37,10 +37,7 @@ pub(super) async fn scancel(call: &Call, client: &Client, console: &mut Console<
         .last_of(&["batch", "full"])
         .map(|(name, _)| if name == "full" { "all" } else { name });
     for job in chosen {
-        let named = filter
-            .ids
-            .iter()
-            .filter(|id| id.number == job.id || Some(id.number) == job.array);
+        let named = filter.ids.iter().filter(|id| id.names(&job));
         let steps: Option<Vec<&str>> = named.map(|id| id.step.as_deref()).collect();
         let scopes = steps
             .filter(|steps| !steps.is_empty())

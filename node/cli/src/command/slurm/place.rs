@@ -5,10 +5,11 @@ use std::path::{Path, PathBuf};
 use holdfast_client::wire::lease::{LeaseOrder, LeaseView};
 use holdfast_client::wire::options::LeaseOptions;
 use holdfast_client::wire::slurm::SlurmSite;
+use holdfast_proto::id::Name;
 use holdfast_proto::image::Image;
 use holdfast_proto::job::Volume;
-use holdfast_proto::volume::VolumeKind;
 use holdfast_proto::volume::shared::SharedAccess;
+use holdfast_proto::volume::{Mount, VolumeKind};
 use holdfast_slurm::Error;
 use holdfast_slurm::options::Options;
 
@@ -40,6 +41,29 @@ fn named(name: String) -> Image {
         name,
         ..Image::default()
     }
+}
+
+/// Returns the image or the workspace that a lease runs in.
+fn root_of(lease: &LeaseView) -> (Option<Image>, Option<Name>) {
+    let pinned = |image: Image| Image {
+        archive: image.archive,
+        ..named(image.pinned.unwrap_or(image.name))
+    };
+    match lease.mounts.iter().find(|mount| mount.is_root()) {
+        Some(root) if root.kind == VolumeKind::Workspace => (None, Some(root.name.clone())),
+        Some(root) => (Some(named(root.name.to_string())), None),
+        None => (lease.job.clone().and_then(|job| job.image).map(pinned), None),
+    }
+}
+
+/// Requests a lease's volume for a job. One that is not shared has one writer, so the job reads a snapshot. The cluster
+/// adds the home directory itself.
+fn volume_of(mount: &Mount) -> Option<Volume> {
+    (!mount.is_root() && mount.access != Some(SharedAccess::Home)).then(|| Volume {
+        source: mount.name.to_string(),
+        target: mount.target.clone(),
+        writable: (mount.access != Some(SharedAccess::Write)).then_some(false),
+    })
 }
 
 /// Whether a path is on a file system that only this machine has.
@@ -77,35 +101,21 @@ impl Shared {
         let mut directories = Vec::from_iter(job.volumes.iter().map(|volume| PathBuf::from(&volume.target)));
         let mut inherited = Vec::new();
         if let Some(own) = own {
-            let own_job = own.job.clone().unwrap_or_default();
-            match own.mounts.iter().find(|mount| mount.is_root()) {
-                _ if job.image.is_some() => {}
-                Some(root) if root.kind == VolumeKind::Workspace => extra.from_workspace = Some(root.name.clone()),
-                Some(root) => job.image = Some(named(root.name.to_string())),
-                None => {
-                    job.image = own_job.image.map(|image| Image {
-                        archive: image.archive,
-                        ..named(image.pinned.unwrap_or(image.name))
-                    })
-                }
+            if job.image.is_none() {
+                (job.image, extra.from_workspace) = root_of(own);
             }
-            for mount in own.mounts.iter().filter(|mount| !mount.is_root()) {
-                // A volume that is not shared has one writer, so the job reads a snapshot of it.
-                let is_shared = mount.access.is_some() && mount.may_write();
-                let (source, target, writable) = (
-                    mount.name.to_string(),
-                    mount.target.clone(),
-                    (!is_shared).then_some(false),
-                );
-                directories.extend(mount.access.map(|_| PathBuf::from(&target)));
-                inherited.extend((mount.access != Some(SharedAccess::Home)).then_some(Volume {
-                    source,
-                    target,
-                    writable,
-                }));
-            }
-            directories.extend(own_job.volumes.iter().map(|volume| PathBuf::from(&volume.target)));
-            inherited.extend(own_job.volumes);
+            let host_paths = own.job.iter().flat_map(|job| &job.volumes);
+            let shared = own
+                .mounts
+                .iter()
+                .filter(|mount| mount.access.is_some())
+                .map(|mount| &mount.target);
+            directories.extend(
+                shared
+                    .chain(host_paths.clone().map(|volume| &volume.target))
+                    .map(PathBuf::from),
+            );
+            inherited.extend(own.mounts.iter().filter_map(volume_of).chain(host_paths.cloned()));
         }
         let sees_host =
             site.is_trusted && job.image.is_none() && extra.from_workspace.is_none() && directories.is_empty();
@@ -150,9 +160,14 @@ impl Shared {
         Ok(shared)
     }
 
-    pub(super) fn contains(&self, path: &Path) -> bool {
+    /// Whether a path is shared even if the nodes are other machines.
+    pub(super) fn is_remote(&self, path: &Path) -> bool {
         self.directories.iter().any(|directory| path.starts_with(directory))
-            || (self.sees_host && (self.is_local || !is_on_local_disk(path)))
+            || (self.sees_host && !is_on_local_disk(path))
+    }
+
+    pub(super) fn contains(&self, path: &Path) -> bool {
+        (self.sees_host && self.is_local) || self.is_remote(path)
     }
 
     pub(super) fn require(&self, directory: &Path) -> Result<(), Error> {

@@ -78,13 +78,16 @@ pub(super) async fn select(
 ) -> Result<(Vec<SlurmJobView>, Vec<SlurmJobView>), CliError> {
     let mut live = fetch(filter, None, client).await?.jobs;
     // A task that is named by its own number comes without its array.
-    let is_named = |array: &u64| filter.ids.is_empty() || filter.ids.iter().any(|id| id.number == *array);
-    for job in live
-        .iter_mut()
-        .filter(|job| job.array.is_some_and(|array| !is_named(&array)))
-    {
-        job.array = None;
-    }
+    let is_whole = |job: &SlurmJobView| {
+        filter.ids.is_empty()
+            || filter
+                .ids
+                .iter()
+                .any(|id| [job.array, job.rerun].contains(&Some(id.number)))
+    };
+    live.iter_mut()
+        .filter(|job| !is_whole(job))
+        .for_each(|job| job.array = None);
     live.retain(|job| !job.is_completing);
     let mut chosen = live.clone();
     filter.apply(&mut chosen, viewer);

@@ -248,6 +248,12 @@ impl Submission {
         order.start_by_ms = moment(call, "deadline")?
             .map(|at| at.saturating_sub(order.duration_ms))
             .or(order.start_by_ms);
+        if order
+            .start_by_ms
+            .is_some_and(|by| by < extra.begin_ms.unwrap_or(call.viewer.now_ms))
+        {
+            return Err(Error::failed("the job cannot end by its --deadline"));
+        }
         if let Some(name) = options.get("reservation").filter(|_| order.reservation.is_none()) {
             let invalid = |_| {
                 Error::failed(format!(
@@ -336,8 +342,16 @@ impl Submission {
                 );
             }
         }
-        if let Some(path) = self.order.checkpoint_dir.as_mut() {
-            *path = text(&directory.join(&*path).components().collect::<PathBuf>())?;
+        if let Some(name) = self.order.checkpoint_dir.take() {
+            let path: PathBuf = directory.join(&name).components().collect();
+            // The mount would hide the files that are there, and the job's own would never arrive.
+            match path.starts_with(&directory) || shared.is_remote(&path) {
+                true => call.note(
+                    &format!("{name} is shared, and so survives the loss of a node without --checkpoint-dir"),
+                    console,
+                ),
+                false => self.order.checkpoint_dir = Some(text(&path)?),
+            }
         }
         self.launch
             .variables
@@ -449,6 +463,12 @@ impl Submission {
             |count| quote::priced_tasks(&quoted, count, order.devices, Span(order.duration_ms)),
         );
         lines.iter().for_each(|line| call.note(line, console));
+        if self.extra.restart == Some(Restart::Anew) && order.cap_micros.is_none() {
+            call.note(
+                "That is for each start; `#HOLDFAST --cap AMOUNT` limits them all.",
+                console,
+            );
+        }
         Ok(0)
     }
 }
