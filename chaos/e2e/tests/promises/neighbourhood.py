@@ -102,5 +102,3 @@ def neighbourhood(memory_mib_max: int) -> Iterator[Neighbourhood]:
             watcher.join()
             print(f"idle: {testbed.idle}, peak: {testbed.peak}, {time.monotonic() - started:.0f} s")
             testbed.check_peak()
-
-

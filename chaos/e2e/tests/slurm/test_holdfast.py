@@ -35,13 +35,14 @@ def test_an_option_is_ignored_with_one_notice_or_rejected_before_any_charge(ours
         r"""
         submit -J unsupported --hold --wrap true; srun -J unsupported --mpi=pmix true
         sacct -n --name unsupported
-        submit -W -o out --qos=a --mail-type=END --qos=b --wrap 'srun --cpu-bind=v true; srun --cpu-bind=v true' >/dev/null
+        job a.sh <<<'srun --cpu-bind=v true; srun --cpu-bind=v true'
+        submit -W -o out --qos=a --mail-type=END --qos=b a.sh >/dev/null
         cat out
         """,
     )
     assert lines == [
         "sbatch: error: option --hold is not supported by Holdfast",
-        "srun: error: --mpi=pmix, unlike mpirun in the script, is not supported by Holdfast",
+        "srun: error: --mpi=pmix is not supported by Holdfast; start MPI programs with mpirun",
         "sbatch: ignored, because it cannot change the result: --qos, --mail-type",
         "srun: ignored, because it cannot change the result: --cpu-bind",
     ]
@@ -61,13 +62,56 @@ def test_a_jobs_token_submits_and_ends_with_the_job(ours):
         ours,
         r"""
         run --wrap 'echo $HOLDFAST_TOKEN >token; squeue -h -j $SLURM_JOB_ID -o %T
-            holdfast volume create other 2>/dev/null; echo $?'
+            holdfast volume create other 2>/dev/null; echo $?; holdfast release login 2>/dev/null || echo denied'
         HOLDFAST_TOKEN=$(<token) squeue 2>/dev/null; echo $?
         job a.sh <<<$'#HOLDFAST --no-submit\nsrun echo ${HOLDFAST_TOKEN-none}; squeue'; run a.sh
         """,
     )
-    assert lines[:5] == ["RUNNING", "77", "1", "sbatch exited with 1", "none"]
-    assert "has no token" in lines[5]
+    assert lines[:6] == ["RUNNING", "77", "denied", "1", "sbatch exited with 1", "none"]
+    assert "has no token" in lines[6]
+
+
+def test_a_jobs_token_controls_only_its_own_project(ours):
+    script = r"""
+        other=$(submit -A one hold); await 'test -e job.ready'
+        run -A two --wrap "for command in scancel 'scontrol requeue' 'scancel -s USR1'; do
+            \$command $other 2>/dev/null; echo \$?; done"
+        scancel --me -p '' 2>/dev/null; scontrol requeue '' 2>/dev/null
+        fields $other JobState Restarts; scancel $other
+    """
+    assert sh(ours, script) == ["1", "1", "1", "JobState=RUNNING Restarts=0"]
+
+
+def test_a_step_fails_if_its_agent_cannot_start_a_task(ours):
+    script = r"""
+        run --wrap 'prlimit --pid $PPID --nofile=40:40; srun -O -n30 sleep 1 2>/dev/null || echo failed'
+    """
+    assert sh(ours, script) == ["failed"]
+
+
+def test_a_login_shell_has_the_commands_and_exported_functions(ours):
+    script = r"""
+        greet() { echo hello; }; export -f greet; echo 'echo sourced' >own
+        printf '#!/bin/bash -l\nsrun bash -c greet' >a.sh
+        run a.sh; BASH_ENV=$PWD/own run a.sh | uniq
+    """
+    assert sh(ours, script) == ["hello", "sourced", "hello"]
+
+
+def test_a_script_that_carries_on_after_an_oom_kill_is_out_of_memory(ours):
+    script = r"""
+        id=$(submit --mem=200M -o out --wrap 'head -c 600M /dev/zero | tail; echo after'); ended $id
+        grep -c oom-kill out; acct $id
+    """
+    assert sh(ours, script) == ["1", "OUT_OF_MEMORY|0:125"]
+
+
+def test_a_shared_checkpoint_directory_keeps_its_files(ours):
+    script = r"""
+        mkdir state; echo old >state/a; job a.sh <<<$'#HOLDFAST --checkpoint-dir state\ncp state/a state/b'
+        run a.sh 2>/dev/null; cat state/b; squeue -h -t all -u ann -n a.sh -o %T | tail -n 1
+    """
+    assert sh(ours, script) == ["old", "COMPLETED"]
 
 
 def test_an_account_is_a_project_and_a_partition_an_alias(ours):

@@ -84,7 +84,8 @@ def test_a_failure_ends_dependents_and_only_failed_tasks_are_rerun(user):
     for text in [output, user.do("show lr"), user.do("why lr")]:
         assert "Task 1 failed (exit code 3) X=bad" in text and "holdfast lease rerun" in text
     assert "lacks task 1" in user.do("cp lr:out runs", code=69)
-    assert user.files("runs") == {"0/v": "old"} and not (user.project / "runs/1").exists()
+    assert user.files("runs") == {"0/v": "old", "0/.matrix.json": '{"X":"good"}\n'}
+    assert not (user.project / "runs/1").exists()
     user.do("wait lr_0 lr_1", code=3)
     output = user.do(f"{RUN} --name next --after lr", "true", code=66)
     for text in [output, user.do("wait next", code=66), *map(user.do, ["show next", "why next", "leases --ended"])]:
@@ -105,7 +106,8 @@ def test_a_failure_ends_dependents_and_only_failed_tasks_are_rerun(user):
     assert user.data("show lr_1")["earlier"] == [earlier] and "earlier leases" in user.do("show lr_1")
     user.do("rerun all --yes")
     user.do("cp lr:out runs")
-    assert user.files("runs") == {"0/v": "old", "1/v": "new"}
+    values = {"0/.matrix.json": '{"X":"good"}\n', "1/.matrix.json": '{"X":"bad"}\n'}
+    assert user.files("runs") == {"0/v": "old", "1/v": "new", **values}
     assert "has succeeded" in user.do("rerun lr --yes", code=65)
 
 
@@ -249,10 +251,10 @@ def test_ranges_are_released_and_a_rerun_spares_what_was_cancelled(user):
     assert "3 jobs released" in user.do("release 'lr[1,3,5-6]'")
     assert "3 jobs released" in user.do("release lr --task 0-99")
     user.do("wait lr", code=66)
-    assert "1 task," in user.do("lease rerun lr_1 --yes -e FIXED=1", code=1)
+    assert "1 task," in user.do("lease rerun lr_1 --yes -e FIXED=1")
     assert statuses(user, "lr") == "fscccccc"
-    assert "1 task," in user.do("lease rerun lr --failed --yes", code=1)
-    assert "2 tasks," in user.do("lease rerun 'lr_[1-3]' --yes", code=1)
+    assert "1 task," in user.do("lease rerun lr --failed --yes")
+    assert "2 tasks," in user.do("lease rerun 'lr_[1-3]' --yes")
     assert statuses(user, "lr") == "sssscccc"
 
 
@@ -267,7 +269,10 @@ def test_all_of_ones_own_jobs_are_released_and_nothing_else(cluster, user):
 
 
 def test_a_job_begins_late_is_warned_shows_its_usage_and_runs_again(user):
-    script = "date +%s; python3 -c 'import time; x = b\"1\" * (200 << 20); time.sleep(2)'; trap 'exit 7' USR1; sleep 99 & wait"
+    allocate = "python3 -c 'import time; x = b\"1\" * (200 << 20); time.sleep(2)'"
+    script = f"date +%s; {allocate}; trap 'exit 7' USR1; sleep 99 & wait"
+    for flags in ("--begin '2020-01-01 10:00'", "--begin 2h --start-by 1h"):
+        user.do(f"{RUN} {flags}", "true", code=64)
     before = time.time()
     output = user.do("run 1xh100 --for 20s --yes --name late --begin 3s --signal USR1@14", script, code=7)
     assert int(output.split()[0]) >= int(before) + 3
