@@ -109,9 +109,32 @@ def test_a_script_that_carries_on_after_an_oom_kill_is_out_of_memory(ours):
 def test_a_shared_checkpoint_directory_keeps_its_files(ours):
     script = r"""
         mkdir state; echo old >state/a; job a.sh <<<$'#HOLDFAST --checkpoint-dir state\ncp state/a state/b'
-        run a.sh 2>/dev/null; cat state/b; squeue -h -t all -u ann -n a.sh -o %T | tail -n 1
+        run -J kept a.sh 2>/dev/null; cat state/b; squeue -h -t all -u ann -n kept -o %T
     """
     assert sh(ours, script) == ["old", "COMPLETED"]
+
+
+def test_a_job_and_its_steps_run_in_a_container_image(ours, image_archive):
+    def ann(*args):
+        return ours.cluster.ok(*args, env=ours.env)
+
+    ann("workspace", "create", "small", "1xh100", "--image", f"oci-archive:{image_archive}", "--yes")
+    ann("exec", "small", "sh", "-c", "echo in the image >/marker")
+    ann("workspace", "stop", "small")
+    ann("image", "create", "small", "marked")
+    script = r"""
+        run -N2 --container-image=marked --wrap 'srun -l --container-image=marked cat /marker | sort
+            srun --container-image=other true; echo $?'
+    """
+    assert sh(ours, script) == ["0: in the image", "1: in the image", "1"]
+
+
+def test_a_terminal_opens_on_a_named_node_of_a_running_job(ours):
+    script = r"""
+        id=$(submit -N2 hold); await 'test -e job.ready'
+        srun --jobid=$id --overlap --pty -w n2 bash -c 'test -t 0 && hostname; exit 3' </dev/null; echo $?; scancel $id
+    """
+    assert sh(ours, script) == ["n2", "3"]
 
 
 def test_an_account_is_a_project_and_a_partition_an_alias(ours):

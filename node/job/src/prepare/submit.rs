@@ -2,7 +2,7 @@
 //! submitted, it also starts the agent that runs the script.
 
 use std::fs::{self, Permissions};
-use std::io;
+use std::io::{self, Read};
 use std::net::ToSocketAddrs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
@@ -23,6 +23,18 @@ const PROGRAMS_DIR: &str = "slurm";
 
 fn write_public(path: &Path, text: &[u8], mode: u32) -> io::Result<()> {
     fs::write(path, text).and_then(|()| fs::set_permissions(path, Permissions::from_mode(mode)))
+}
+
+/// Whether a root has the real Bash, and not a link or a script that stands in for it.
+fn has_bash(root: &Path) -> bool {
+    let check = || {
+        let (real, mut magic) = (root.join("bin/bash").canonicalize()?, [0; 4]);
+        if real.starts_with(root.canonicalize()?) && real.ends_with("bash") && real.is_file() {
+            fs::File::open(real)?.read_exact(&mut magic)?;
+        }
+        io::Result::Ok(&magic == b"\x7fELF")
+    };
+    check().unwrap_or(false)
 }
 
 fn quoted(word: &str) -> String {
@@ -136,12 +148,11 @@ impl RunRequirements {
             .container
             .as_ref()
             .and_then(|container| container.image.as_deref());
-        let root = image.unwrap_or("/".as_ref()).canonicalize()?;
-        let has_bash = root
-            .join("bin/bash")
-            .canonicalize()
-            .is_ok_and(|real| real.starts_with(&root));
-        let shell = if has_bash { "/bin/bash -p" } else { "/bin/sh" };
+        let shell = if has_bash(image.unwrap_or("/".as_ref())) {
+            "/bin/bash -p"
+        } else {
+            "/bin/sh"
+        };
         let commands = slurm::COMMANDS.map(|name| (name, name));
         for (name, verb) in commands.into_iter().chain([(slurm::AGENT_PROGRAM, slurm::AGENT)]) {
             let script = format!("#!{shell}\nexec {program} slurm {verb} \"$@\"\n");

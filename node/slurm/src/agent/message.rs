@@ -56,6 +56,8 @@ pub(super) struct Task {
     pub(super) unset: Vec<String>,
     /// Indexes among the job's GPUs on its node.
     pub(super) gpus: Vec<u32>,
+    /// Its two streams go to one file. They then share a pipe, which keeps their order.
+    pub(super) merges_streams: bool,
 }
 
 /// The processes that a signal is for.

@@ -47,11 +47,11 @@ pub fn srun(job: &Job, options: &Options, command: &[String], variables: &Variab
     let request = StepRequest::read(options, &inherited, &job.hosts, &job.launch.tasks)?;
     let policy = Policy::read(options, &inherited)?;
     let (mut reservation, step) = reserve(job, request.clone())?;
-    let planned = tasks::plan(job, options, command, variables, (&step, request.gpus))?;
+    let mut planned = tasks::plan(job, options, command, variables, (&step, request.gpus))?;
     let code = match options.has("pty") {
         true => run_on_terminal(job, &planned)?,
         false => {
-            let outputs = Outputs::open(job, options, &inherited, &planned)?;
+            let outputs = Outputs::open(job, options, &inherited, &mut planned)?;
             run(job, &step, &planned, &outputs, &policy)?
         }
     };

@@ -41,6 +41,11 @@ pub(super) fn failure(task: &Task, error: &io::Error) -> String {
 
 pub(super) fn run(agent: &Agent, task: &Task, mut channel: Channel) -> io::Result<()> {
     let ((output, output_writer), (error, error_writer)) = (io::pipe()?, io::pipe()?);
+    let error_writer = if task.merges_streams {
+        output_writer.try_clone()?
+    } else {
+        error_writer
+    };
     let mut command = command(&agent.job, task);
     let spawned = agent.spawn(
         command.stdin(Stdio::piped()).stdout(output_writer).stderr(error_writer),

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, Write};
 use std::os::fd::AsFd;
+use std::os::unix::fs::MetadataExt;
 use std::sync::{Arc, Mutex};
 
 use super::tasks::Planned;
@@ -29,7 +30,7 @@ impl Outputs {
         job: &Job,
         options: &Options,
         variables: &Variables,
-        planned: &[Planned],
+        planned: &mut [Planned],
     ) -> Result<Self, Error> {
         let sink = |file| Arc::new(Mutex::new(file));
         let own = [
@@ -40,7 +41,7 @@ impl Outputs {
         let appends = options.appends()?.unwrap_or(job.launch.appends);
         let is_labelled = options.has("label") || variables.contains_key("SLURM_LABELIO");
         let (width, mut tasks) = (planned.len().saturating_sub(1).to_string().len(), Vec::new());
-        for one in planned {
+        for one in planned.iter_mut() {
             let symbols = Symbols {
                 host: &job.hosts[one.node].name,
                 node: one.step_node,
@@ -61,6 +62,10 @@ impl Outputs {
             };
             let output = options.get("output");
             let sinks = [open(output, &own[0])?, open(options.get("error").or(output), &own[1])?];
+            let [output, error] = sinks
+                .each_ref()
+                .map(|sink| lock(sink).metadata().map(|file| (file.dev(), file.ino())));
+            one.task.merges_streams = output? == error?;
             tasks.push((
                 if is_labelled {
                     format!("{:width$}: ", one.id)
