@@ -61,9 +61,10 @@ def member_site() -> Iterator[HoldfastSite]:
 
 @contextmanager
 def trusted_site() -> Iterator[HoldfastSite]:
-    """The operator's own tenant, on the machine of its one node, with links under Slurm's names."""
+    """The operator's own tenant, on the machine of its two nodes, with links under Slurm's names."""
     with Cluster() as cluster:
-        cluster.add("--simulate", "4xh100")
+        for _ in range(2):
+            cluster.add("--simulate", "4xh100")
         cluster.ok("slurm", "install", links := cluster.root / "bin")
         (shared := cluster.root / "shared").mkdir()
         env = {**cluster.env, "PATH": f"{links}:{os.environ['PATH']}", "LANG": "C.UTF-8"}

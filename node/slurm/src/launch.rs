@@ -61,6 +61,8 @@ pub struct Stash {
     pub words: Vec<String>,
     pub directory: std::path::PathBuf,
     pub variables: Variables,
+    /// The names by which the client knows the job's nodes. The job uses addresses for those that do not resolve.
+    pub nodes: Vec<String>,
     /// Its options have also requested the job.
     pub is_whole_job: bool,
 }

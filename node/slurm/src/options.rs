@@ -115,6 +115,10 @@ impl Options {
             .map(|(name, _)| *name)
     }
 
+    pub(crate) fn set(&mut self, name: &'static str, value: String) {
+        self.given.push((name, value));
+    }
+
     pub(crate) fn remove(&mut self, names: &[&str]) {
         self.given.retain(|(name, _)| !names.contains(name));
     }

@@ -188,3 +188,12 @@ def test_links_never_hide_another_slurm(trusted):
     assert json.loads(cluster.ok("--json", "slurm", "install", cluster.root / "bin"))["commands"]
     # A link's arguments are never those of the binary's internal commands.
     assert sh(trusted, "job trainer <<<'echo mine'; PATH=.:$PATH srun -Q trainer") == ["mine"]
+
+
+def test_nodes_whose_names_do_not_resolve_go_by_their_addresses(trusted):
+    script = r"""
+        run -N2 --wrap 'for node in $(scontrol show hostnames); do srun -w $node ./vars SLURMD_NODENAME; done'
+        id=$(submit -N2 hold); await 'test -e job.ready'; srun --jobid=$id -w n1 ./vars HOLDFAST_RANK
+        srun -Q -w n1 echo alone
+    """
+    assert sh(trusted, script) == ["SLURMD_NODENAME=127.0.0.1", "SLURMD_NODENAME=127.0.0.2", "HOLDFAST_RANK=1", "alone"]

@@ -3,7 +3,7 @@
 
 use std::fs::{self, Permissions};
 use std::io::{self, Read};
-use std::net::ToSocketAddrs;
+use std::net::{Ipv4Addr, ToSocketAddrs};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
@@ -181,8 +181,15 @@ impl RunRequirements {
         let is_known = self.is_containerized
             || nix::unistd::gethostname().is_ok_and(|own| own == label)
             || (label, 0).to_socket_addrs().is_ok();
+        // Nodes on one machine would have the same address, but each loopback address leads there.
+        let address = match node.spec.address.host.parse() {
+            Ok(Ipv4Addr::LOCALHOST) => {
+                Ipv4Addr::from_bits(Ipv4Addr::LOCALHOST.to_bits() + self.request.work.allocation.rank).to_string()
+            }
+            _ => node.spec.address.host.clone(),
+        };
         let rank = SlurmRank {
-            node: if is_known { label } else { &node.spec.address.host }.to_owned(),
+            node: if is_known { label.to_owned() } else { address },
             cores: (self.request.work.allocation.cpu_milli / 1_000).max(1),
             restarts: self.fields.starts.unwrap_or(0),
             duration_ms: lease.duration.0,

@@ -2,6 +2,7 @@
 
 use std::fs::{self, DirBuilder};
 use std::io;
+use std::net::ToSocketAddrs;
 use std::os::unix::fs::DirBuilderExt;
 use std::sync::Arc;
 use std::time::Duration;
@@ -93,6 +94,16 @@ fn lead(own: Host, key: &str) -> io::Result<(Vec<Host>, Vec<Channel>)> {
     for (_, host, channel) in joined {
         hosts.push(host);
         channels.push(channel);
+    }
+    // Each node knows its own name, but without DNS no other does.
+    if hosts[1..]
+        .iter()
+        .any(|host| (host.name.as_str(), 0).to_socket_addrs().is_err())
+    {
+        for (rank, channel) in (1..).zip(&channels) {
+            let ends = [channel.stream().local_addr()?, channel.stream().peer_addr()?];
+            [hosts[0].name, hosts[rank].name] = ends.map(|end| end.ip().to_canonical().to_string());
+        }
     }
     let roster = Message::Roster(hosts.clone());
     channels.iter_mut().try_for_each(|channel| channel.send(&roster))?;

@@ -10,6 +10,7 @@ use super::message::{Message, Outcome, Scope};
 use crate::Error;
 use crate::launch::Stash;
 use crate::options::{Options, Table};
+use crate::request::hosts;
 
 /// Prints the allocation's variables, and ends it with the exit code that standard input then has.
 pub(super) fn hold() -> Result<u8, Error> {
@@ -72,7 +73,18 @@ pub(super) fn enter(name: &str) -> Result<u8, Error> {
             "gpus-per-node",
             "exclusive",
             "exclude",
+            "nodelist",
         ]);
+    }
+    for option in Vec::from_iter(["nodelist", "exclude"].into_iter().filter(|option| options.has(option))) {
+        let own_name = |name: String| {
+            let known = stash.nodes.iter().zip(&job.hosts).find(|(known, _)| **known == name);
+            known.map_or(name, |(_, host)| host.name.clone())
+        };
+        options.set(
+            option,
+            Vec::from_iter(hosts(&options, option)?.into_iter().map(own_name)).join(","),
+        );
     }
     super::srun(&job, &options, &command, &variables)
 }

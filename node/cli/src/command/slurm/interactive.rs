@@ -126,6 +126,7 @@ async fn enter(
         words: call.words.clone(),
         directory,
         variables: environment::portable(environment::current()),
+        nodes: hosts.to_vec(),
         is_whole_job,
     };
     let name = client.new_request_id().to_string();
