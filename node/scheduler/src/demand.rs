@@ -84,7 +84,24 @@ impl<'a> Demand<'a> {
             let label = &state.nodes.get(&node)?.spec.label;
             Some((node, format!("{label} {}", state.describe_unfit(node, &why))))
         };
-        let unfit = state.unfit_nodes(needs).into_iter().filter_map(describe).collect();
+        let others = fields
+            .slurm
+            .iter()
+            .flat_map(|_| state.present_nodes())
+            .map(|node| &node.spec);
+        let ruled_out = others.filter(|spec| state.is_ruled_out(spec.node, fields));
+        let ruled_out = ruled_out.map(|spec| {
+            (
+                spec.node,
+                format!("{} is ruled out by --nodelist or --exclude", spec.label),
+            )
+        });
+        let unfit = state
+            .unfit_nodes(needs)
+            .into_iter()
+            .filter_map(describe)
+            .chain(ruled_out)
+            .collect();
         Self {
             single_node: base.request.single_node || state.keeps_to_one_node(needs),
             base,

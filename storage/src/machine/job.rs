@@ -56,8 +56,6 @@ pub enum Unfit {
     NoInfiniband,
     /// Another node has changes to this volume that no snapshot has.
     Unsaved(VolumeName),
-    /// The request names other nodes, or excludes it.
-    Excluded,
 }
 
 impl fmt::Display for Unfit {
@@ -82,7 +80,6 @@ impl fmt::Display for Unfit {
                 "has no InfiniBand, which a sandbox needs for RDMA on part of a node"
             ),
             Self::Unsaved(volume) => write!(out, "lacks the unsaved changes of {volume}"),
-            Self::Excluded => write!(out, "is ruled out by --nodelist or --exclude"),
             Self::Uncached => write!(out, "lacks the image, whose registry is unreachable"),
         }
     }
@@ -181,14 +178,17 @@ impl State {
         }
     }
 
+    /// Whether a lease's request names other nodes, or excludes this one.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_ruled_out(&self, node: NodeId, fields: &Fields) -> bool {
+        let found = fields.slurm.as_ref().zip(self.nodes.get(&node));
+        found.is_some_and(|(job, node)| !job.accepts(&node.spec.label))
+    }
+
     /// Returns why a node cannot run a lease, if it cannot.
     #[must_use]
     pub fn unfit(&self, node: NodeId, needs: HostNeeds<'_>) -> Option<Unfit> {
-        if let Some((job, found)) = needs.fields.slurm.as_ref().zip(self.nodes.get(&node))
-            && !job.accepts(&found.spec.label)
-        {
-            return Some(Unfit::Excluded);
-        }
         if let Some(volume) = self.unsaved_elsewhere(node, needs.tenant, needs.fields) {
             return Some(Unfit::Unsaved(volume.clone()));
         }
@@ -271,7 +271,7 @@ impl State {
     /// Returns the nodes that cannot run a lease, in ID order.
     #[must_use]
     pub fn unfit_nodes(&self, needs: HostNeeds<'_>) -> Vec<(NodeId, Unfit)> {
-        if !self.is_contained(needs) && needs.fields.mounts.is_none() && needs.fields.slurm.is_none() {
+        if !self.is_contained(needs) && needs.fields.mounts.is_none() {
             return Vec::new();
         }
         let nodes = self.present_nodes().map(|node| node.spec.node);

@@ -433,6 +433,14 @@ SCENARIOS = {
         ["PENDING", "SLURM_GPUS_ON_NODE=4", "COMPLETED|0:0"],
         alone=True,
     ),
+    "named_nodes": Scenario(
+        r"""
+        for option in --nodelist=n1 --nodelist=n2 --exclude=n1 --exclude=n2; do
+            echo "$option $(run $option --wrap './vars SLURMD_NODENAME')"
+        done
+        """,
+        ["--nodelist=n2 SLURMD_NODENAME=n2", "--exclude=n2 SLURMD_NODENAME=n1"],
+    ),
     "nested_sbatch": Scenario(
         r"""
         job outer.sh <<'END'

@@ -129,10 +129,11 @@ fn check(draft: &Draft, lease: &Lease, allocations: &[Allocation]) -> Result<Vec
     let slots = gang.check(allocations)?;
     let needs = draft.state().needs_of(lease);
     let violates_single_node = allocations.len() > 1 && draft.state().keeps_to_one_node(needs);
-    if let Some(member) = allocations
-        .iter()
-        .find(|member| violates_single_node || draft.state().unfit(member.node, needs).is_some())
-    {
+    if let Some(member) = allocations.iter().find(|member| {
+        violates_single_node
+            || draft.state().is_ruled_out(member.node, needs.fields)
+            || draft.state().unfit(member.node, needs).is_some()
+    }) {
         return Err(conflict(
             lease,
             format!("node {} cannot run its container", member.node),
