@@ -11,7 +11,7 @@ use super::message::Outcome;
 use super::state::Agent;
 use crate::environment::Variables;
 
-/// Bash reads this after the profile of a login shell, which may reset `PATH`. It then gives way to the user's own file.
+/// Bash reads this after the profile of a login shell, which may reset `PATH`. It then sources the user's own file.
 const BASH_ENV: &str = r#"[[ $PATH == "$HOLDFAST_SLURM_PROGRAMS":* ]] || PATH=$HOLDFAST_SLURM_PROGRAMS:$PATH
 unset BASH_ENV
 if [[ -v HOLDFAST_BASH_ENV ]]; then export BASH_ENV=$HOLDFAST_BASH_ENV; [[ ! -r $BASH_ENV ]] || . "$BASH_ENV"; fi
