@@ -35,6 +35,18 @@ pub const BUCKET_VARIABLES: [&str; 7] = [
     "AWS_DEFAULT_REGION",
 ];
 
+/// Variables that select a library's network interface. The default is the outbound one, whose address is the same on
+/// every rank.
+#[doc(hidden)]
+pub const INTERFACE_VARIABLES: [&str; 6] = [
+    "GLOO_SOCKET_IFNAME",
+    "NCCL_SOCKET_IFNAME",
+    "TP_SOCKET_IFNAME",
+    "OMPI_MCA_btl_tcp_if_include",
+    "OMPI_MCA_oob_tcp_if_include",
+    "PRTE_MCA_prte_if_include",
+];
+
 /// A workload's code, image, secrets and data.
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -2,22 +2,14 @@
 
 use std::collections::BTreeMap;
 
+use holdfast_proto::job::INTERFACE_VARIABLES;
+
 pub type Variables = BTreeMap<String, String>;
 
 /// Defaults that a node sets for PyTorch's launchers. A script for Slurm sets its own, and expects none.
 const RENDEZVOUS: [&str; 4] = ["PET_", "MASTER_ADDR", "MASTER_PORT", "NODE_RANK"];
 /// What else a node sets, to values that hold only for the lease that has them.
-const OF_LEASE: [&str; 9] = [
-    "GLOO_SOCKET_IFNAME",
-    "NCCL_SOCKET_IFNAME",
-    "TP_SOCKET_IFNAME",
-    "OMPI_MCA_btl_tcp_if_include",
-    "OMPI_MCA_oob_tcp_if_include",
-    "PRTE_MCA_prte_if_include",
-    "NCCL_IB_HCA",
-    "CUDA_MPS_",
-    "TORCH_ELASTIC_SHUTDOWN_TIMEOUT",
-];
+const OF_LEASE: [&str; 3] = ["NCCL_IB_HCA", "CUDA_MPS_", "TORCH_ELASTIC_SHUTDOWN_TIMEOUT"];
 
 /// Returns this process's variables, except those that are not UTF-8.
 pub fn current() -> Variables {
@@ -40,7 +32,10 @@ pub fn portable(mut variables: Variables) -> Variables {
     let changed = Vec::from_iter(RENDEZVOUS.into_iter().filter(is_changed));
     variables.retain(|name, _| {
         let is_of_lease = (is_rendezvous(name) && !changed.contains(&name.as_str()))
-            || OF_LEASE.iter().any(|prefix| name.starts_with(prefix));
+            || OF_LEASE
+                .iter()
+                .chain(&INTERFACE_VARIABLES)
+                .any(|prefix| name.starts_with(prefix));
         !(name.starts_with("HOLDFAST_")
             || name.ends_with("_VISIBLE_DEVICES")
             || name == "HOSTNAME"

@@ -24,17 +24,6 @@ use crate::scratch;
 use crate::secret::Values;
 use crate::tree::{Dir, normal};
 
-/// Variables that select a library's network interface. The default is the outbound one, whose address is the same on
-/// every rank.
-const INTERFACE_VARIABLES: [&str; 6] = [
-    "GLOO_SOCKET_IFNAME",
-    "NCCL_SOCKET_IFNAME",
-    "TP_SOCKET_IFNAME",
-    "OMPI_MCA_btl_tcp_if_include",
-    "OMPI_MCA_oob_tcp_if_include",
-    "PRTE_MCA_prte_if_include",
-];
-
 impl RunRequirements {
     /// The image, if the lease runs it as Docker would: with its entrypoint, as its user, in its directory.
     fn as_docker<'a>(&self, image: Option<&'a UnpackedImage>) -> Option<&'a UnpackedImage> {
@@ -169,7 +158,11 @@ impl RunRequirements {
             .defaults
             .extend(plan.hostname().map(|name| ("HOSTNAME".to_owned(), name)));
         let devices = plan.devices.env.iter().filter_map(|entry| entry.split_once('='));
-        let interfaces = plan.network.gang().into_iter().flat_map(|_| INTERFACE_VARIABLES);
+        let interfaces = plan
+            .network
+            .gang()
+            .into_iter()
+            .flat_map(|_| holdfast_proto::job::INTERFACE_VARIABLES);
         let variables = devices.chain(interfaces.map(|name| (name, network::INTERFACE)));
         setup
             .defaults
