@@ -198,13 +198,15 @@ pub(crate) fn is_to_blame(context: &JobContext, run: RunKey) -> bool {
     let is_reported = || {
         let state = (context.state)();
         let tenant = &state.leases.get(&run.lease)?.requested.tenant;
-        state.failing_mount(context.node, tenant, state.lease_fields(run.lease))
+        let path = state.failing_mount(context.node, tenant, state.lease_fields(run.lease))?;
+        // A daemon that has just started may not have looked for a root yet.
+        state.host_of(context.node)?.mounts.get(&path).map(drop)
     };
     let is_to_blame = pinned_by(context, run).iter().any(is_lost) || is_reported().is_some();
     if is_to_blame {
         context.report(
             run,
-            "The workload failed while one of its volumes was unavailable, so it starts again",
+            "The workload failed while one of its volumes was unavailable, which is the node's fault",
         );
     }
     is_to_blame
