@@ -106,26 +106,25 @@ impl Layout {
 
     /// Appends a line with the value of each column.
     pub(super) fn write(&self, text: &mut String, value: impl Fn(usize) -> String) {
+        self.write_cells(text, |text, at| self.columns[at].write(text, value(at)));
+    }
+
+    pub(super) fn write_cells(&self, text: &mut String, cell: impl Fn(&mut String, usize)) {
         *text += &self.prefix;
-        for (
-            at,
-            Column {
-                width,
-                is_right,
-                suffix,
-                ..
-            },
-        ) in self.columns.iter().enumerate()
-        {
-            let value = printable(value(at));
-            // Writing to a string cannot fail.
-            let _ = match (*width, is_right) {
-                (None, _) => write!(text, "{value}{suffix}"),
-                (Some(width), true) => write!(text, "{value:>width$.width$}{suffix}"),
-                (Some(width), false) => write!(text, "{value:<width$.width$}{suffix}"),
-            };
-        }
+        (0..self.columns.len()).for_each(|at| cell(text, at));
         text.push('\n');
+    }
+}
+
+impl Column {
+    pub(super) fn write(&self, text: &mut String, value: String) {
+        let (value, suffix) = (printable(value), &self.suffix);
+        // Writing to a string cannot fail.
+        let _ = match (self.width, self.is_right) {
+            (None, _) => write!(text, "{value}{suffix}"),
+            (Some(width), true) => write!(text, "{value:>width$.width$}{suffix}"),
+            (Some(width), false) => write!(text, "{value:<width$.width$}{suffix}"),
+        };
     }
 }
 

@@ -73,21 +73,32 @@ pub fn table(
         }
     }
     let mut text = layout.heading(options);
-    let mut write = |job: &SlurmJobView| {
-        layout.write(&mut text, |at| {
-            let field = layout.columns[at].field;
-            value(job, field, viewer, false)
-                .unwrap_or_else(|| if field.ends_with("time") { "N/A" } else { "(null)" }.to_owned())
-        });
-    };
-    for mut job in jobs {
+    for job in jobs {
         match is_group(&job) && options.has("array") {
-            true => indexes(&job).into_iter().for_each(|index| {
-                job.indexes = index.to_string();
-                write(&job);
-            }),
-            false => write(&job),
+            true => write_tasks(&mut text, job, &layout, viewer),
+            false => layout.write(&mut text, |at| shown(&job, layout.columns[at].field, viewer)),
         }
     }
     Ok(text)
+}
+
+fn shown(job: &SlurmJobView, field: &str, viewer: &Viewer) -> String {
+    value(job, field, viewer, false)
+        .unwrap_or_else(|| if field.ends_with("time") { "N/A" } else { "(null)" }.to_owned())
+}
+
+/// Appends a line for each task of a group. They may be 100,000, so what they share is formatted once.
+fn write_tasks(text: &mut String, mut job: SlurmJobView, layout: &Layout, viewer: &Viewer) {
+    let shared = Vec::from_iter(layout.columns.iter().map(|column| {
+        let mut cell = String::new();
+        column.write(&mut cell, shown(&job, column.field, viewer));
+        (!["jobarrayid", "arraytaskid"].contains(&column.field)).then_some(cell)
+    }));
+    for index in indexes(&job) {
+        job.indexes = index.to_string();
+        layout.write_cells(text, |text, at| match (&shared[at], &layout.columns[at]) {
+            (Some(cell), _) => text.push_str(cell),
+            (None, column) => column.write(text, shown(&job, column.field, viewer)),
+        });
+    }
 }
