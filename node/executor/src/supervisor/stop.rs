@@ -58,6 +58,8 @@ impl Supervisor {
                 let first = container.and_then(|container| container.extras().ok()?.stop_signal);
                 let first = first.and_then(rustix::process::Signal::from_named_raw);
                 let mut stop = Termination::new(self.guard.as_raw(), first, &members, now, kill_at_boot_ms);
+                let is_agent = self.spec.env.contains_key(holdfast_proto::slurm::RANK_VARIABLE);
+                stop.manager = main_process(self.guard.as_raw(), &members).filter(|_| is_agent);
                 stop.hold_terminals(&members, &mut self.holds);
                 stop
             });

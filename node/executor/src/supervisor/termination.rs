@@ -57,6 +57,9 @@ pub(super) struct Termination {
     parents: BTreeMap<ProcessId, ProcessId>,
     /// Session leaders that cannot be held at their exit, and wait for their signal instead.
     unheld: BTreeSet<i32>,
+    /// A process that stops its children itself, except those on terminals. It is signalled at once, and again halfway.
+    pub(super) manager: Option<i32>,
+    has_reminded_manager: bool,
     /// Stop signals that replace SIGTERM, by pid.
     signals: BTreeMap<i32, Signal>,
     signalled: BTreeSet<ProcessId>,
@@ -77,6 +80,8 @@ impl Termination {
             original: BTreeMap::new(),
             parents: BTreeMap::new(),
             unheld: BTreeSet::new(),
+            manager: None,
+            has_reminded_manager: false,
             signals,
             signalled: BTreeSet::new(),
             postponed: Vec::new(),
@@ -181,6 +186,7 @@ impl Termination {
             }
         }
         keepers.waiting.extend(keepers.leaders.intersection(&self.unheld));
+        keepers.waiting.retain(|pid| Some(*pid) != self.manager);
         keepers
     }
 
@@ -203,6 +209,13 @@ impl Termination {
                 let Some(child) = self.original.get(&id).copied().or(orphan) else {
                     continue;
                 };
+                if Some(pid) == self.manager && child.leader.is_none() {
+                    continue;
+                }
+                if Some(id.0) == self.manager && now_ms >= self.halfway_ms && !self.has_reminded_manager {
+                    self.has_reminded_manager = true;
+                    self.signalled.remove(&id);
+                }
                 let is_waiting = keepers.waiting.contains(&id.0);
                 let is_its_turn = child.leads
                     || child.interactive

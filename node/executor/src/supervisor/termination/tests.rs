@@ -112,6 +112,20 @@ fn a_terminal_closes_after_its_work() {
 }
 
 #[test]
+fn a_manager_is_signalled_in_place_of_its_children_although_a_terminal_is_below_it() {
+    let tree = [
+        (2, GUARD, "handles"),
+        (3, 2, "shell"),
+        (4, 2, "on=4"),
+        (5, 4, "handles on=4"),
+    ];
+    let mut stop = stop(&tree);
+    stop.manager = Some(2);
+    let rounds = [0, 1_000, 15_000, 16_000].map(|now| due(&mut stop, &tree, now));
+    assert_eq!(rounds, [&[2, 4, 5][..], &[], &[2], &[]]);
+}
+
+#[test]
 fn a_terminal_outlasts_its_shell_by_at_most_a_second() {
     let tree = [(2, GUARD, "handles"), (3, 2, "interactive on=3")];
     for (later, now_ms, expected) in [
