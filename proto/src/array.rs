@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 pub use crate::gate::TaskId;
 use crate::lease::EndReason;
-use crate::setting::is_variable_name;
+use crate::workload::is_variable_name;
 
 /// Maximum tasks per array. Every node keeps a record of each in memory.
 pub const TASKS_MAX: u32 = 100_000;

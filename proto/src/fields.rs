@@ -365,6 +365,8 @@ fields! {
     partitions: BTreeMap<Name, Vec<Name>> = version::RELEASE_0_4;
     /// Lease: its rerun repeats only these tasks.
     rerun_tasks: Box<RerunTasks> = version::RELEASE_0_4;
+    /// Lease: the tasks among these that had no lease were released. Released clients would reject a new `gate`.
+    skipped_tasks: Box<ArraySpec> = version::RELEASE_0_4;
 }
 
 impl Fields {

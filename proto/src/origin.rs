@@ -177,7 +177,9 @@ fn allowed_for_setting(setting: &Setting) -> Allowed<'_> {
         Setting::Customer(action) => allowed_for_customer(action),
         Setting::Reports(..) => Allowed::Voter,
         Setting::NodeLease(action) => allowed_for_node_lease(*action),
-        Setting::Progress { .. } | Setting::Gate(GateAction::ReleaseTask(_)) => Allowed::LeaseOwner,
+        Setting::Progress { .. } | Setting::Gate(GateAction::ReleaseTask(_)) | Setting::ReleaseTasks(..) => {
+            Allowed::LeaseOwner
+        }
         Setting::Gate(GateAction::Advance(_) | GateAction::Forget(_)) | Setting::Standby(..) => Allowed::Voter,
         Setting::SignIn { .. } | Setting::Hold { .. } | Setting::RegistryReached(_) => Allowed::Voter,
         Setting::Downloads(node, _) | Setting::Checks(node, _) | Setting::Fleet(FleetAction::ReportQuiet(node, _)) => {

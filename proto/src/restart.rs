@@ -14,7 +14,7 @@ use crate::time::Span;
 #[non_exhaustive]
 pub enum Restart {
     /// Each start gets the whole duration, as after a requeue in Slurm.
-    Anew,
+    Requeue,
     /// The job ends.
     Never,
 }

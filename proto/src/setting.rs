@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+use crate::array::ArraySpec;
 use crate::billing::account::Cause;
 use crate::check::CheckResult;
 use crate::customer::CustomerAction;
@@ -20,13 +21,12 @@ use crate::time::Span;
 use crate::topology::Topology;
 use crate::volume::shared::RootAction;
 use crate::volume::{VolumeAction, VolumeName};
+pub use crate::workload::{SECRET_NAME_BYTES_MAX, is_variable_name};
 
 /// Largest secret. It must fit in one environment variable, which Linux limits to 128 KiB.
 pub const SECRET_BYTES_MAX: usize = 32 << 10;
 /// Maximum secrets per tenant; every node keeps them in memory.
 pub const SECRETS_MAX: usize = 100;
-/// Longest name of a secret.
-pub const SECRET_NAME_BYTES_MAX: usize = 128;
 /// Maximum lifetime of a token that a person gets by signing in or creates while signed in. An expired token is
 /// retained for the same period, so that the audit log can name its holder.
 pub const PERSONAL_TOKEN_LIFE_MAX: Span = Span::seconds(90 * 86_400);
@@ -129,14 +129,8 @@ pub enum Setting {
     SharedRoot(Name, Box<RootAction>),
     /// Sets or removes the GPU models of a partition alias.
     Partition(Name, Option<Vec<Name>>),
+    /// The owner cancels the tasks of an array that have these indexes and have not ended.
+    ReleaseTasks(LeaseId, Box<ArraySpec>),
 }
 
 archive_as_json!(Setting, json_archive::exact);
-
-/// Whether this is a portable name for an environment variable, and so for a secret.
-#[must_use]
-pub fn is_variable_name(name: &str) -> bool {
-    name.starts_with(|c: char| !c.is_ascii_digit())
-        && name.len() <= SECRET_NAME_BYTES_MAX
-        && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_')
-}

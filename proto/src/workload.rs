@@ -2,6 +2,17 @@
 
 use crate::id::{Digest, Name};
 
+/// Longest name of a secret.
+pub const SECRET_NAME_BYTES_MAX: usize = 128;
+
+/// Whether this is a portable name for an environment variable, and so for a secret.
+#[must_use]
+pub fn is_variable_name(name: &str) -> bool {
+    name.starts_with(|c: char| !c.is_ascii_digit())
+        && name.len() <= SECRET_NAME_BYTES_MAX
+        && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_')
+}
+
 /// The command and environment that every rank of a lease runs.
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 #[derive(

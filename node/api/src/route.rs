@@ -126,6 +126,7 @@ fn array_routes() -> Vec<Route> {
         route::<task::__path_list, _, _>(AuthPolicy::Reads, task::list),
         route::<task::__path_show, _, _>(AuthPolicy::Reads, task::show),
         route::<task::__path_release, _, _>(AuthPolicy::Leases, task::release),
+        route::<task::__path_release_range, _, _>(AuthPolicy::Leases, task::release_range),
         route::<rerun::__path_create, _, _>(AuthPolicy::Leases, rerun::create),
         route::<rerun::__path_quote, _, _>(AuthPolicy::Leases, rerun::quote),
     ]

@@ -240,7 +240,9 @@ fn setting_version(setting: &Setting) -> Option<u32> {
             Some(crate::version::RESILIENCE)
         }
         Setting::Gate(_) => Some(crate::version::ARRAYS),
-        Setting::Topology(_) | Setting::SharedRoot(..) | Setting::Partition(..) => Some(crate::version::RELEASE_0_4),
+        Setting::Topology(_) | Setting::SharedRoot(..) | Setting::Partition(..) | Setting::ReleaseTasks(..) => {
+            Some(crate::version::RELEASE_0_4)
+        }
         Setting::Customer(action)
             if matches!(
                 **action,

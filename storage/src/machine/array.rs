@@ -109,6 +109,11 @@ impl Array {
         self.spec().count().saturating_sub(accounted_for)
     }
 
+    /// Whether a record stands for its task in the latest run.
+    fn is_current(&self, task: &Task) -> bool {
+        task.has_succeeded() || task.lease >= self.run()
+    }
+
     fn retention(&self) -> Span {
         self.template.fields.keep_checkpoints.unwrap_or(RETENTION_DEFAULT)
     }
@@ -171,9 +176,22 @@ impl State {
         let history = self
             .task_history(array.id, index)
             .take_while(|task| task.index == index);
-        history
-            .last()
-            .filter(|task| task.has_succeeded() || task.lease >= array.run())
+        history.last().filter(|task| array.is_current(task))
+    }
+
+    /// Returns the indexes in a range that the latest run has not reached.
+    pub(super) fn unstarted_in<'a>(&'a self, array: &'a Array, range: &'a ArraySpec) -> impl Iterator<Item = u32> {
+        // One pass over the records: a lookup for each index would stall every replica for a large range.
+        let indexes = array.next.into_iter().flat_map(move |next| range.indexes_from(next));
+        let mut indexes = indexes.filter(|index| array.spec().contains(*index)).peekable();
+        let history = self.task_history(array.id, indexes.peek().copied().unwrap_or_default());
+        let mut history = history.peekable();
+        indexes.filter(move |index| {
+            let earlier = std::iter::from_fn(|| history.next_if(|task| task.index <= *index));
+            !earlier
+                .last()
+                .is_some_and(|task| task.index == *index && array.is_current(task))
+        })
     }
 
     /// Returns the results of the tasks of an ended array that have not succeeded. One without a record was cancelled.

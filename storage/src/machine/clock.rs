@@ -16,7 +16,7 @@ impl State {
     pub fn time_left_in_queue(&self, lease: &Lease) -> Option<Span> {
         let left = self.unused_time(lease)?;
         match self.lease_fields(lease.id()).restart {
-            Some(Restart::Anew) if Some(lease.since) < lease.expires => Some(lease.duration),
+            Some(Restart::Requeue) if Some(lease.since) < lease.expires => Some(lease.duration),
             _ => Some(left).filter(|left| *left > Span(0)),
         }
     }

@@ -166,6 +166,7 @@ fn route_setting(draft: &mut Draft, envelope: &Envelope, setting: &Setting) -> R
     match setting {
         Setting::Customer(action) => customer::decide(draft, principal, action),
         Setting::Gate(action) => gate::decide(draft, principal, *action),
+        Setting::ReleaseTasks(array, indexes) => array::release_tasks(draft, principal, *array, indexes),
         Setting::Reports(gang, reports) => attempt::decide_batch(draft, *gang, reports),
         Setting::NodeLease(action) => node_lease::decide(draft, *action),
         Setting::Demote { node, accept_data_loss } => removal::demote(draft, *node, *accept_data_loss),

@@ -68,6 +68,7 @@ RELATIONAL = re.compile(
     # The grammars of addresses and URLs.
     "|expected one email address|^(url|terms_url|support|domain) is "
     "|^SSH key is |^invalid field `public_key`|must be a volume's name or an absolute path$"
+    "|^invalid query parameter `indexes`"
     "|^stall timeout .* for a session or a service$|on-demand for an unbilled lease$|^an unbilled lease has no price"
 )
 

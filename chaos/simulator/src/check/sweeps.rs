@@ -197,6 +197,16 @@ impl Sweeps {
                 self.check_dependencies(id)
             }
             Some(GateChange::Skipped(index)) => self.add_task(id, index, None),
+            _ if let Some(range) = &fields.skipped_tasks => {
+                let run = self.runs.get(&id).ok_or_else(|| format!("{id} is not an array"))?;
+                let succeeded = self.succeeded(run.array);
+                let waits = |index: &u32| {
+                    run.spec.contains(*index) && !run.tasks.contains_key(index) && !succeeded.contains(index)
+                };
+                let waiting = Vec::from_iter(range.indexes_from(0).filter(waits));
+                require!(!waiting.is_empty(), "{id} skips {range}, where no task waits");
+                waiting.into_iter().try_for_each(|index| self.add_task(id, index, None))
+            }
             _ => Ok(()),
         }
     }

@@ -11,7 +11,7 @@ use holdfast_proto::id::{Digest, LeaseId, TokenId};
 use holdfast_proto::lease::{EndReason, Plan};
 use holdfast_proto::lease_token::LeaseToken;
 use holdfast_proto::restart::Restart;
-use holdfast_proto::setting::Sealed;
+use holdfast_proto::setting::{Sealed, Setting};
 use holdfast_proto::tenant::Quota;
 use holdfast_proto::time::Span;
 use holdfast_proto::version::RELEASE_0_4;
@@ -85,7 +85,13 @@ fn choose(state: &State, rng: &mut Stream, options: Option<&mut Stream>) -> Opti
         0..3 => return rng.pick(&recent).map(|&lease| Command::ReleaseLease { lease }),
         3..9 => {
             let task = TaskId::new(*rng.pick(&gated)?, rng.below(TASKS_MAX) as u32);
-            return Some(GateAction::ReleaseTask(task).into());
+            let options = options.filter(|_| state.cluster.level >= RELEASE_0_4);
+            let Some(last) = options.and_then(|rng| rng.chance(600).then(|| rng.between(0, 2 * TASKS_MAX))) else {
+                return Some(GateAction::ReleaseTask(task).into());
+            };
+            let range = ArraySpec::parse(&format!("{}-{last}:{}", task.index, 1 + last % 2), Vec::new()).ok()?;
+            let setting = Box::new(Setting::ReleaseTasks(task.array, Box::new(range)));
+            return Some(Command::Set { setting });
         }
         _ if gated.len() >= GATED_MAX => return None,
         9..40 => fields.array = Some(Box::new(array(rng))),
@@ -116,7 +122,7 @@ fn add_options(state: &State, lease: &mut CreateLease, fields: &mut Fields, rng:
         .then(|| state.applied.stamp.plus(Span(rng.between(1, 1_500))));
     fields.after_failure = fields.after_any.clone().filter(|_| rng.chance(400));
     fields.restart = rng
-        .pick(&[None, Some(Restart::Anew), Some(Restart::Never)])
+        .pick(&[None, Some(Restart::Requeue), Some(Restart::Never)])
         .copied()
         .flatten();
     if rng.chance(300) {

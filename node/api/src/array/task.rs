@@ -4,9 +4,11 @@ use axum::extract::{Path, Query, State};
 use axum::response::Response;
 use holdfast_client::wire::array::{TaskStatus, TaskView};
 use holdfast_client::wire::cluster::Applied;
-use holdfast_proto::array::TaskId;
+use holdfast_proto::array::{ArraySpec, TaskId};
+use holdfast_proto::command::Command;
 use holdfast_proto::gate::{GateAction, GateProblem};
 use holdfast_proto::lease::EndReason;
+use holdfast_proto::setting::Setting;
 use holdfast_storage::machine::State as Machine;
 use holdfast_storage::machine::array::Array;
 use serde::Deserialize;
@@ -112,6 +114,29 @@ pub(crate) async fn release(
 ) -> Result<Response, Failure> {
     let action = GateAction::ReleaseTask(parse(path)?);
     Ok(issue(&api, &caller, request, action.into()).await?.applied())
+}
+
+#[derive(Debug, Deserialize)]
+pub(crate) struct ReleaseQuery {
+    indexes: String,
+}
+
+/// Releases several tasks at once. Indexes of tasks that have ended, or that the array lacks, are ignored.
+#[utoipa::path(delete, path = "/v1/leases/{lease}/tasks", tag = "leases", operation_id = "release_tasks",
+    params(("lease" = String, Path, description = "Lease ID of any run of the array"),
+        ("indexes" = String, Query, description = "Task indexes, such as `10-19,25`")),
+    responses((status = 200, description = "Tasks released", body = Applied)))]
+pub(crate) async fn release_range(
+    State(api): State<Api>,
+    caller: Caller,
+    IdempotencyKey(request): IdempotencyKey,
+    Path(id): Path<String>,
+    Query(query): Query<ReleaseQuery>,
+) -> Result<Response, Failure> {
+    let invalid = |error| Failure::bad_request(format!("invalid query parameter `indexes`: {error}"));
+    let indexes = off_runtime(move || ArraySpec::parse(&query.indexes, Vec::new()).map_err(invalid)).await?;
+    let setting = Box::new(Setting::ReleaseTasks(id.parse()?, Box::new(indexes)));
+    Ok(issue(&api, &caller, request, Command::Set { setting }).await?.applied())
 }
 
 fn parse((id, index): (String, String)) -> Result<TaskId, Failure> {

@@ -32,8 +32,7 @@ const OPEN: &[(&str, &str)] = &[
     ("post", "leases/{lease}/renew leases/{lease}/resize leases/{lease}/migrate leases/{lease}/links/{port}/ticket"),
     ("post", "leases/{lease}/renew/quote"),
     ("delete", "leases/{lease}/storage"),
-    ("get", "leases/{lease}/tasks"),
-    ("get delete", "leases/{lease}/tasks/{index}"),
+    ("get delete", "leases/{lease}/tasks leases/{lease}/tasks/{index}"),
     ("post", "leases/{lease}/rerun leases/{lease}/rerun/quote"),
 
     ("get delete", "workspaces/{name}"),
@@ -55,7 +54,7 @@ const FOR_WORKLOADS: &[(&str, &str)] = &[
     ("post", "leases quotes quotes/compare previews uploads"),
     ("put", "uploads/chunks"),
     ("post", "leases/{lease}/migrate leases/{lease}/rerun leases/{lease}/rerun/quote"),
-    ("delete", "leases/{lease} leases/{lease}/tasks/{index}"),
+    ("delete", "leases/{lease} leases/{lease}/tasks leases/{lease}/tasks/{index}"),
 ];
 
 /// Who may call a route.

@@ -303,8 +303,9 @@ impl<'a> Rows<'a> {
             Some(Step::Wait(Wait::Reservation)) => "Reservation",
             Some(Step::Wait(Wait::Account(_) | Wait::Cap)) => "AssocGrpBillingMinutes",
             Some(Step::Wait(Wait::Quota | Wait::Limit | Wait::Owner)) => "AssocGrpGRES",
-            _ if state.array(lease.id()).is_some_and(is_at_limit) => "JobArrayTaskLimit",
             _ if lease.status == LeaseStatus::Placed => "Prolog",
+            _ if state.account_hold(lease).is_some() => "AssocGrpBillingMinutes",
+            _ if state.array(lease.id()).is_some_and(is_at_limit) => "JobArrayTaskLimit",
             _ => "Resources",
         };
         let describe = |(id, must_succeed): &(LeaseId, bool)| match must_succeed {

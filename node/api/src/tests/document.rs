@@ -189,10 +189,10 @@ fn fill_placeholders(method: &str, path: &str, lease: LeaseId) -> String {
         .replace("{type}", "lease-ended")
         .replace("{webhook}", if method == "delete" { "hook-gone" } else { "hook-kept" })
         .replace("{tenant}", "blue");
-    if path == "/v1/events" {
-        filled + "?limit=5&after=0"
-    } else {
-        filled
+    match (method, path) {
+        (_, "/v1/events") => filled + "?limit=5&after=0",
+        ("delete", "/v1/leases/{lease}/tasks") => filled + "?indexes=90-99",
+        _ => filled,
     }
 }
 

@@ -1,6 +1,6 @@
 //! `holdfast release`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use clap::Args;
 use futures_util::{StreamExt, TryStreamExt, stream};
@@ -8,7 +8,7 @@ use holdfast_client::wire::cluster::Applied;
 use holdfast_client::wire::service::ServiceView;
 use holdfast_client::wire::slurm::SlurmJobView;
 use holdfast_client::{Client, ClientError};
-use holdfast_proto::array::ArraySpec;
+use holdfast_proto::array::{ArraySpec, format_indexes};
 use holdfast_proto::id::{LeaseId, Name};
 use holdfast_proto::lease::LeaseKind;
 use holdfast_slurm::report::indexes;
@@ -37,30 +37,44 @@ pub struct ReleaseArgs {
 
 /// Requests in flight while many jobs are released.
 const PARALLEL_MAX: usize = 16;
+/// Keeps a request line short.
+const RANGES_BYTES_MAX: usize = 4_000;
 
-/// Releases the `chosen` among the `live` jobs and tasks. An array that is chosen whole takes one request.
-pub(super) async fn jobs(chosen: &[SlurmJobView], live: &[SlurmJobView], client: &Client) -> Result<(), CliError> {
-    let mut spared = BTreeMap::<u64, isize>::new();
-    for (sign, job) in live
-        .iter()
-        .map(|job| (1, job))
-        .chain(chosen.iter().map(|job| (-1, job)))
-    {
-        *spared.entry(job.array.unwrap_or(job.id)).or_default() += sign * indexes(job).len().cast_signed();
+/// Writes ascending indexes as lists that each fit in a request, the highest first.
+fn ranges(indexes: &[u32]) -> Vec<String> {
+    let spec = ArraySpec::parse(&format_indexes(indexes.to_vec()), Vec::new());
+    match spec.map(|spec| spec.to_string()) {
+        Ok(text) if text.len() <= RANGES_BYTES_MAX => vec![text],
+        _ if indexes.len() < 2 => Vec::new(),
+        _ => {
+            let (low, high) = indexes.split_at(indexes.len() / 2);
+            [ranges(high), ranges(low)].concat()
+        }
     }
+}
+
+/// Releases the `chosen` among the `live` jobs and tasks, with a request for each job or array.
+pub(super) async fn jobs(chosen: &[SlurmJobView], live: &[SlurmJobView], client: &Client) -> Result<(), CliError> {
+    let by_lease = |jobs: &[SlurmJobView]| {
+        let mut all = BTreeMap::<u64, (bool, BTreeSet<u32>)>::new();
+        for job in jobs {
+            let (is_pending, tasks) = all.entry(job.array.unwrap_or(job.id)).or_default();
+            *is_pending |= job.state == "PENDING";
+            tasks.extend(indexes(job));
+        }
+        all
+    };
+    let (chosen, live) = (by_lease(chosen), by_lease(live));
     // Pending ones go first, latest first, or they would start in place of the others.
     for is_pending in [true, false] {
         let mut paths = Vec::new();
-        for job in chosen.iter().rev().filter(|job| (job.state == "PENDING") == is_pending) {
-            let lease = LeaseId::from_index(job.array.unwrap_or(job.id));
-            match spared.get(&lease.index) {
-                Some(0) => paths.extend(spared.remove(&lease.index).map(|_| format!("/v1/leases/{lease}"))),
-                Some(_) => paths.extend(
-                    indexes(job)
-                        .iter()
-                        .map(|index| format!("/v1/leases/{lease}/tasks/{index}")),
-                ),
-                None => {}
+        for (number, (_, tasks)) in chosen.iter().rev().filter(|(_, job)| job.0 == is_pending) {
+            let path = format!("/v1/leases/{}", LeaseId::from_index(*number));
+            if live.get(number).is_none_or(|(_, all)| all == tasks) {
+                paths.push(path);
+            } else {
+                let lists = ranges(&Vec::from_iter(tasks.iter().copied()));
+                paths.extend(lists.iter().map(|list| format!("{path}/tasks?indexes={list}")));
             }
         }
         let delete = async |path: String| match client.command::<Applied>(Method::DELETE, &path, &json!({})).await {
@@ -135,7 +149,7 @@ async fn each(leases: &[LeaseRef], client: &Client, console: &mut Console<'_>) -
             result => found.push(result),
         }
     }
-    let (mut seen, mut failure) = (std::collections::BTreeSet::new(), None);
+    let (mut seen, mut failure) = (BTreeSet::new(), None);
     for (which, found) in leases.iter().zip(found) {
         let released = match found {
             Ok(lease) if !seen.insert(lease.to_string()) => continue,
@@ -199,4 +213,23 @@ async fn replacing_service(lease: &LeaseTarget, client: &Client) -> Option<Name>
 
 pub(super) fn message(lease: &LeaseTarget) -> String {
     format!("{lease} released; any running workload is being stopped, and time used is billed")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn any_set_of_tasks_fits_in_requests() {
+        assert_eq!(ranges(&Vec::from_iter((0..100_000).step_by(2))), ["0-99998:2"]);
+        let ragged = Vec::from_iter((0..20_000).filter(|index| index % 3 > 0));
+        let lists = ranges(&ragged);
+        assert!(lists.iter().all(|list| list.len() <= RANGES_BYTES_MAX));
+        let specs = lists
+            .iter()
+            .rev()
+            .map(|list| ArraySpec::parse(list, Vec::new()).unwrap());
+        let listed = specs.flat_map(|spec| Vec::from_iter(spec.indexes_from(0)));
+        assert_eq!(Vec::from_iter(listed), ragged);
+    }
 }

@@ -112,6 +112,7 @@ fn describe_gate(fields: &Fields) -> Option<String> {
         Some(GateChange::Skipped(index)) => format!("task {index} was released before it started"),
         Some(GateChange::Purged) => "the array's files are being deleted".to_owned(),
         Some(GateChange::Forgotten) => "the array's record was removed".to_owned(),
+        _ if let Some(range) = &fields.skipped_tasks => format!("the waiting tasks among {range} were released"),
         _ if let Some(task) = fields.task => format!("it is task {} of {}", task.index, task.array),
         _ if let Some(array) = fields.rerun => format!("it reruns the failed tasks of {array}"),
         _ if let Some(spec) = &fields.array => format!("it is an array of {} tasks", spec.count()),

@@ -10,6 +10,7 @@ use holdfast_proto::reservation::Reservation;
 use holdfast_proto::silence::SILENCE_MS_MIN;
 use holdfast_proto::tariff::affordable;
 use holdfast_proto::time::{Span, Timestamp};
+use holdfast_proto::version::RELEASE_0_4;
 use holdfast_proto::volume::{UnpaidNotice, VolumeKind};
 
 use super::funds::{Funds, Gauge};
@@ -54,6 +55,12 @@ fn exhausted_at(gauge: &Gauge, now: Timestamp) -> Option<Timestamp> {
     }
     let overdrawn = scale(gauge.left_micros.unsigned_abs(), 3_600_000, gauge.micros_per_hour);
     Some(metered_at(Timestamp(now.0.saturating_sub(overdrawn)), now))
+}
+
+/// Whether a lease is leaving its GPUs or has lost a node, and no longer accrues charges.
+fn is_requeued(lease: &Lease) -> bool {
+    let is_leaving = lease.placement.as_ref().is_some_and(|placement| placement.given_up);
+    !lease.meter.runs() && (is_leaving || lease.queue_key().is_some())
 }
 
 impl State {
@@ -190,6 +197,8 @@ impl State {
             Status::Closed => return Some((now, Cause::Closed)),
             // Its reservation is billed whether it runs or not.
             Status::Active if self.is_uncharged(lease) => return self.suspension_ahead(lease, funds?, now),
+            // Its grace period is held back. It waits for a payment like any queued lease, or is stopped if it resumes.
+            Status::Active if self.cluster.level >= RELEASE_0_4 && is_requeued(lease) => return None,
             Status::Active => {}
         }
         let gauges = funds?.gauges.iter().filter(|gauge| gauge.binds(self.spender(lease)));

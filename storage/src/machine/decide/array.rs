@@ -10,6 +10,7 @@ use holdfast_proto::id::LeaseId;
 use holdfast_proto::lease::{EndReason, LeaseKind};
 use holdfast_proto::rejection::Rejection;
 use holdfast_proto::tenant::Principal;
+use holdfast_proto::version::RELEASE_0_4;
 
 use super::super::array::Array;
 use super::super::draft::{Draft, owns};
@@ -130,7 +131,7 @@ fn task_fields(mut fields: Fields, task: TaskId) -> Fields {
     (fields.array, fields.rerun, fields.after, fields.after_any) = Default::default();
     (fields.wait_for_quota, fields.notify, fields.shared, fields.gate) = Default::default();
     (fields.begin, fields.after_failure, fields.rerun_tasks) = Default::default();
-    (fields.sealed_environment, fields.token) = Default::default();
+    (fields.sealed_environment, fields.token, fields.skipped_tasks) = Default::default();
     fields.task = Some(task);
     if let Some(job) = &mut fields.job {
         // Tasks would overwrite each other's objects.
@@ -169,6 +170,37 @@ pub(super) fn release_task(draft: &mut Draft, principal: &Principal, id: TaskId)
             settle::end(draft, task.lease, EndReason::Released)
         }
         _ => return Err(GateProblem::TaskEnded(id).into()),
+    }
+    Ok(())
+}
+
+/// Releases the tasks among `indexes` that have not ended. One event covers all that have no lease.
+pub(super) fn release_tasks(
+    draft: &mut Draft,
+    principal: &Principal,
+    id: LeaseId,
+    indexes: &ArraySpec,
+) -> Result<(), Rejection> {
+    validate::cluster_version(draft.level(), RELEASE_0_4, "releasing a range of tasks")?;
+    let invalid = |_| validate::out_of_range("the range", "invalid", "1 to 100000 ascending indexes");
+    indexes.check().map_err(invalid)?;
+    let (state, array) = (draft.state(), owned_array(draft, principal, id)?);
+    let is_named = |lease: &&Lease| {
+        state
+            .task_id(lease.id())
+            .is_some_and(|task| indexes.contains(task.index))
+    };
+    let live = state.live_tasks(array).filter(is_named);
+    let live = Vec::from_iter(live.filter(|task| task.end_reason().is_none()).map(Lease::id));
+    let run = array.run();
+    let is_active = state.leases.get(&run).is_some_and(|run| run.end_reason().is_none());
+    if is_active && state.unstarted_in(array, indexes).next().is_some() {
+        fields::change(draft, Entity::Lease(run), |fields| {
+            fields.skipped_tasks = Some(Box::new(indexes.clone()))
+        });
+    }
+    for lease in live {
+        settle::end(draft, lease, EndReason::Released);
     }
     Ok(())
 }

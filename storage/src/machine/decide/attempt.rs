@@ -228,7 +228,7 @@ fn activate(draft: &mut Draft, id: LeaseId) {
     let Fields { restart, starts, .. } = *draft.state().lease_fields(id);
     let expires = lease
         .expires
-        .filter(|_| restart != Some(Restart::Anew))
+        .filter(|_| restart != Some(Restart::Requeue))
         .unwrap_or_else(first);
     draft.emit(Event::LeaseActivated {
         lease: id,
@@ -236,7 +236,7 @@ fn activate(draft: &mut Draft, id: LeaseId) {
         attempt: placement.attempt,
         expires,
     });
-    if restart == Some(Restart::Anew) && lease.expires.is_some() {
+    if restart == Some(Restart::Requeue) && lease.expires.is_some() {
         super::reprice::restart(draft, &lease);
     }
     if restart.is_some() {

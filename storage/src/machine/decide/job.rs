@@ -206,6 +206,7 @@ pub(super) fn set(draft: &mut Draft, principal: &Principal, setting: &Setting) -
         | Setting::Gate(_)
         | Setting::NodeLease(_)
         | Setting::Partition(..)
+        | Setting::ReleaseTasks(..)
         | Setting::Reports(..)
         | Setting::Demote { .. } => {
             unreachable!("decide.rs routes these to their own rules")

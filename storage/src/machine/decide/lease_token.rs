@@ -98,6 +98,7 @@ pub(super) fn authorize(
         Command::ReleaseLease { lease } | Command::MigrateLease { lease, .. } => state.may_control(token, *lease),
         Command::Set { setting } => match &**setting {
             Setting::Gate(GateAction::ReleaseTask(task)) => state.may_control(token, task.array),
+            Setting::ReleaseTasks(array, _) => state.may_control(token, *array),
             // A lease that reads a volume in use begins with a snapshot of it.
             Setting::Volume(_, action) if matches!(**action, VolumeAction::RequestSnapshot) => return Ok(()),
             _ => return Err(forbidden()),

@@ -232,6 +232,7 @@ impl Member<'_> {
     fn may_set(&self, setting: &Setting) -> Result<(), Rejection> {
         match setting {
             Setting::Gate(GateAction::ReleaseTask(task)) => self.may_use(&Entity::Lease(task.array)),
+            Setting::ReleaseTasks(array, _) => self.may_use(&Entity::Lease(*array)),
             Setting::OwnToken(_) | Setting::RevokeOwn(_) => Ok(()),
             Setting::Secret { name, .. } if split_secret(name).1 == Some(self.user) => Ok(()),
             Setting::SshKey(tenant, name, _) => match self.state.ssh_key(tenant, name) {

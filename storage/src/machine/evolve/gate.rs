@@ -30,6 +30,10 @@ pub(super) fn fold(state: &mut State, record: &EventRecord) {
         Event::FieldsSet(set) if let Entity::Lease(id) = set.entity => match (set.fields.gate, set.fields.task) {
             (Some(change), _) => gate_changed(state, id, change),
             (_, Some(task)) => task_spawned(state, id, task),
+            _ if let Some((array, range)) = state.array(id).zip(set.fields.skipped_tasks.as_deref()) => {
+                let indexes = Vec::from_iter(state.unstarted_in(array, range));
+                skip(state, id, &indexes);
+            }
             _ if set.fields.is_gated() => create_gate(state, id, &set.fields),
             _ => {}
         },
@@ -203,7 +207,18 @@ fn add_task(state: &mut State, TaskId { array, index, .. }: TaskId, lease: Lease
         has_outputs: false,
     };
     state.books.gates.tasks.insert((array, index, lease), task);
-    find_next(state, array);
+}
+
+/// Records that tasks were released before they had a lease.
+fn skip(state: &mut State, run: LeaseId, indexes: &[u32]) {
+    let Some(id) = state.array(run).map(|array| array.id) else {
+        return;
+    };
+    for index in indexes {
+        add_task(state, TaskId::new(id, *index), run, Some(EndReason::Released));
+    }
+    change_array(state, run, |array| array.cancelled += indexes.len() as u32);
+    find_next(state, id);
 }
 
 fn task_spawned(state: &mut State, lease: LeaseId, task: TaskId) {
@@ -220,6 +235,7 @@ fn task_spawned(state: &mut State, lease: LeaseId, task: TaskId) {
     state.change_lease(key.1, |run| run.reason = None);
     change_array(state, lease, |array| array.live.push(lease));
     add_task(state, task, lease, None);
+    find_next(state, task.array);
 }
 
 fn gate_changed(state: &mut State, id: LeaseId, change: GateChange) {
@@ -233,10 +249,7 @@ fn gate_changed(state: &mut State, id: LeaseId, change: GateChange) {
                 .for_each(|key| state.index.enqueue(key, tenant));
             set_quota_devices(state, &lease, lease.requested.request.devices_min);
         }
-        GateChange::Skipped(index) if let Some(array) = state.array(id) => {
-            add_task(state, TaskId::new(array.id, index), id, Some(EndReason::Released));
-            change_array(state, id, |array| array.cancelled += 1);
-        }
+        GateChange::Skipped(index) => skip(state, id, &[index]),
         GateChange::Purged => change_array(state, id, |array| array.is_purged = true),
         GateChange::Forgotten if let Some(array) = state.books.gates.arrays.remove(&id) => {
             for task in Vec::from_iter(state.task_history(id, 0).copied()) {

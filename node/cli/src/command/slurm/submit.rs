@@ -242,8 +242,10 @@ impl Submission {
             && options
                 .last_of(&["requeue", "no-requeue"])
                 .is_none_or(|(name, _)| name == "requeue");
-        (extra.restart, extra.wait_for_quota) =
-            (Some(if restarts { Restart::Anew } else { Restart::Never }), Some(true));
+        (extra.restart, extra.wait_for_quota) = (
+            Some(if restarts { Restart::Requeue } else { Restart::Never }),
+            Some(true),
+        );
         extra.begin_ms = moment(call, "begin")?.filter(|at| *at > call.viewer.now_ms);
         order.start_by_ms = moment(call, "deadline")?
             .map(|at| at.saturating_sub(order.duration_ms))
@@ -463,7 +465,7 @@ impl Submission {
             |count| quote::priced_tasks(&quoted, count, order.devices, Span(order.duration_ms)),
         );
         lines.iter().for_each(|line| call.note(line, console));
-        if self.extra.restart == Some(Restart::Anew) && order.cap_micros.is_none() {
+        if self.extra.restart == Some(Restart::Requeue) && order.cap_micros.is_none() {
             call.note(
                 "That is for each start; `#HOLDFAST --cap AMOUNT` limits them all.",
                 console,
