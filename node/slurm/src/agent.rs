@@ -2,13 +2,14 @@
 //!
 //! Each rank starts as an agent (`rank`). The agents exchange their ports, and each writes a file (`job`) by which `srun` finds
 //! them. Rank 0 runs the `script` and grants steps (`step`), and every agent runs the tasks that `srun` sends it (`task`). A client
-//! outside the job reaches it through `exec`, with the verbs of `remote`.
+//! outside the job reaches it through `exec`, with the verbs of `remote`, and has a `session` that outlives that connection.
 
 mod job;
 mod message;
 mod rank;
 mod remote;
 mod script;
+mod session;
 mod srun;
 mod state;
 mod step;
@@ -25,9 +26,8 @@ use crate::launch::verb;
 pub fn main(words: &[String]) -> Result<u8, Error> {
     match Vec::from_iter(words.iter().map(String::as_str))[..] {
         ["run", ..] => rank::run(),
-        [verb::HOLD] => remote::hold(),
+        [verb::ATTACH, name, mode] => remote::attach(name, mode == verb::RESUME),
         [verb::SIGNAL, signal, scope] => remote::signal(signal, scope),
-        [verb::STASH, name] => remote::stash(name),
         [verb::ENTER, name] => remote::enter(name),
         _ => Err(Error::usage("this command is internal")),
     }

@@ -48,9 +48,11 @@ pub struct Launch {
 
 /// The verbs of the agent that a client runs through `exec`.
 pub mod verb {
-    pub const HOLD: &str = "hold";
+    pub const ATTACH: &str = "attach";
+    /// The last word of `attach`, if the agent has responded before.
+    pub const RESUME: &str = "resume";
     pub const SIGNAL: &str = "signal";
-    pub const STASH: &str = "stash";
+    /// The agent runs this itself.
     pub const ENTER: &str = "enter";
 }
 

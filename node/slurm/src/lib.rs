@@ -14,6 +14,7 @@ pub mod environment;
 mod error;
 pub mod hostlist;
 pub mod launch;
+pub mod link;
 pub mod options;
 pub mod pattern;
 pub mod report;

@@ -1,8 +1,12 @@
 """What Holdfast's Slurm commands do that real Slurm has no counterpart for."""
 
 import json
+import shlex
+import signal
 from pathlib import Path
 from textwrap import dedent
+
+import pytest
 
 from cluster import read, wait
 
@@ -125,8 +129,21 @@ def test_a_job_and_its_steps_run_in_a_container_image(ours, image_archive):
     script = r"""
         run -N2 --container-image=marked --wrap 'srun -l --container-image=marked cat /marker | sort
             srun --container-image=other true; echo $?'
+        srun -Q --container-image=marked --container-workdir=/bin pwd
+        srun -Q --container-image=marked --container-mounts=$PWD:/code true 2>&1 | cut -d ';' -f 1
     """
-    assert sh(ours, script) == ["0: in the image", "1: in the image", "1"]
+    moved = "srun: error: --container-mounts cannot move a directory of a shared volume"
+    assert sh(ours, script) == ["0: in the image", "1: in the image", "1", "/bin", moved]
+
+
+def test_a_step_that_loses_output_runs_on_and_fails(ours):
+    script = r"""
+        submit -W -o out --wrap 'srun sh -c "seq 100000; touch finished" >/dev/full; echo $?
+            srun -O -n2 -o /dev/full printf unfinished; echo $?' >/dev/null
+        cat out; ls finished
+    """
+    error = "srun: error: cannot write the output: No space left on device (os error 28)"
+    assert sh(ours, script) == [error, "1", error, "1", "finished"]
 
 
 def test_a_terminal_opens_on_a_named_node_of_a_running_job(ours):
@@ -170,12 +187,93 @@ def test_a_job_without_requeue_ends_with_its_node(ours):
 
 def test_an_allocation_ends_with_its_client(ours):
     script = r"""
-        for signal in TERM KILL; do
-            srun -Q "${ONE[@]}" bash -c "echo \$SLURM_JOB_ID >id; exec ./hold $signal" 2>/dev/null & client=$!
-            await "test -e $signal.ready"; disown; kill -$signal $client; ended $(<id); acct $(<id) State
+        for signal in TERM KILL STOP; do
+            srun -Q "${ONE[@]}" bash -c "echo \$SLURM_JOB_ID >$signal; exec ./hold $signal" &>/dev/null & client=$!
+            await "test -e $signal.ready"; disown; kill -$signal $client
         done
+        # A client that is alive keeps its job, even if nothing reads its output.
+        srun -Q "${ONE[@]}" head -c 20M /dev/zero | { ended $(<STOP); sleep 15; wc -c; }
+        for signal in TERM KILL STOP; do acct $(<$signal) State; done; kill -KILL $client
     """
-    assert sh(ours, script) == ["CANCELLED by <uid>", "FAILED"]
+    assert sh(ours, script) == [str(20 << 20), "CANCELLED by <uid>", "FAILED", "FAILED"]
+
+
+def test_a_step_outside_its_job_may_be_large_and_slow_to_stop(ours):
+    script = r"""
+        srun -Q "${ONE[@]}" sh -c 'echo $#' - $(seq -f %0100.0f 12000)
+        job slow <<<'trap "sleep 18; echo saved; exit 7" TERM; echo $SLURM_JOB_ID >id; ./hold & wait'
+        srun -Q "${ONE[@]}" ./slow 2>/dev/null & await 'test -e job.ready'; scancel $(<id); wait $!; echo $?
+    """
+    assert sh(ours, script) == ["12000", "saved", "7"]
+
+
+def test_a_requeued_job_gets_its_signal_although_a_terminal_is_open(ours):
+    script = r"""
+        id=$(submit --signal=B:USR1@60 --wrap 'exec ./listen job'); await 'test -e job.ready'
+        srun --jobid=$id --overlap --pty ./listen terminal </dev/null &>/dev/null & await 'test -e terminal.ready'
+        scontrol requeue $id; await 'test -s job.signals'; head -1 job.signals; touch stop; scancel $id
+    """
+    assert sh(ours, script) == ["USR1"]
+
+
+@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGKILL])
+def test_clients_and_exit_codes_survive_a_restart_of_every_daemon(ours, number):
+    script = r"""
+        job copy <<<'touch $1.ready; cat; exit 3'
+        slowly() { until [[ -e stop ]]; do head -c 20000 /dev/urandom; sleep 0.1; done | tee $1.in; }
+        slowly pipe | srun -Q "${ONE[@]}" ./copy pipe >pipe.out & pipe=$!
+        slowly step | salloc -Q "${ONE[@]}" srun -Q ./copy step >step.out & step=$!
+        { await 'test -e stop'; echo 'exit $kept'; } |
+            srun -Q "${ONE[@]}" --pty env kept=4 bash -c 'touch pty.ready; exec bash' >/dev/null & pty=$!
+        id=$(submit --wrap 'touch batch.ready; until test -e fail; do sleep 0.1; done; exit 5')
+        for name in pipe step pty batch; do await "test -e $name.ready"; done
+        touch all.ready
+        for client in $pipe $step $pty; do wait $client; echo $?; done
+        cmp pipe.in pipe.out; cmp step.in step.out
+        ended $id; acct $id; fields $id Restarts
+    """
+    # The script runs apart from this connection, which a restart of the login node ends.
+    directory = f"restart-{number.name}"
+    text = shlex.quote(PRELUDE + dedent(script) + "touch finished")
+    sh(ours, f"setsid bash -c {text} &>result </dev/null & await 'test -e all.ready'", directory)
+    for node in ours.cluster.nodes:
+        node.stop(number)
+        node.start()
+    sh(ours, "touch fail stop; await 'test -e finished'", directory)
+    assert sh(ours, "show result | tail -n +2", directory) == ["3", "3", "4", "FAILED|5:0", "Restarts=0"]
+
+
+def test_a_job_that_fails_while_its_daemon_is_down_has_failed(ours):
+    script = r"""
+        submit -w n1 --wrap 'touch job.ready; sleep 3; exit 5'; await 'test -e job.ready'
+    """
+    [job] = sh(ours, script)
+    (node := ours.cluster.node_of(job)).stop()
+    wait(lambda: not node.workload_pids(), "the job's exit")
+    node.start()
+    assert sh(ours, f"ended {job}; acct {job}; fields {job} Restarts") == ["FAILED|5:0", "Restarts=0"]
+
+
+def test_an_interrupt_ends_a_step_whose_input_is_full(ours):
+    script = r"""
+        id=$(submit hold); await 'test -e job.ready'
+        yes | srun --jobid=$id --overlap bash -c 'echo $$ >pid; exec ./hold step' & client=$!
+        await 'test -e step.ready'; kill $client; wait $client; echo $?
+        await "! srun --jobid=$id --overlap test -e /proc/$(<pid) 2>/dev/null"
+        srun --jobid=$id --overlap yes | head -1; scancel $id
+    """
+    assert sh(ours, script) == ["143", "y"]
+
+
+def test_half_of_a_large_array_is_cancelled_at_once(ours):
+    script = r"""
+        id=$(submit --begin=now+1hour --array=0-49999 hold)
+        scancel "${id}_[1-49999:2]" "${id}_[10-49989]"; squeue -h -j $id -o %K; echo $id
+    """
+    left, array = sh(ours, script)
+    assert left == "0,2,4,6,8,49990,49992,49994,49996,49998"
+    assert ours.cluster.ok("--json", "events", "--lease", array).count("skipped") < 10
+    ours.cluster.ok("release", array)
 
 
 def test_links_never_hide_another_slurm(trusted):

@@ -64,23 +64,6 @@ pub struct ExecArgs {
     pub(super) as_ssh: bool,
 }
 
-impl ExecArgs {
-    /// `tty` is unset to use a terminal if the streams are one.
-    fn new((lease, rank): (LeaseId, u32), command: Vec<String>, tty: Option<bool>) -> Self {
-        Self {
-            lease: LeaseRef::Id(lease),
-            rank,
-            tty: tty == Some(true),
-            no_tty: tty == Some(false),
-            _stdin: true,
-            no_stdin: false,
-            forward_agent: false,
-            as_ssh: false,
-            command,
-        }
-    }
-}
-
 /// Forwards `from` as stdin frames, followed by EOF. Uses a dedicated thread, because a blocking read cannot be
 /// cancelled.
 pub(super) fn pump(mut from: impl Read + Send + 'static, to: mpsc::Sender<Frame>) {
@@ -175,7 +158,7 @@ pub(super) async fn forward_stdin(lease: LeaseId, client: &Client) -> bool {
     relay(connection, input, async |_| Ok(true)).await.is_ok() || io::stdin().is_terminal()
 }
 
-fn size() -> Size {
+pub(super) fn size() -> Size {
     tty::size(io::stdin()).unwrap_or(Size { rows: 24, columns: 80 })
 }
 
@@ -256,17 +239,6 @@ pub(super) async fn exec(args: ExecArgs, client: &Client, console: &mut Console<
     }
 }
 
-/// Runs a command on a rank of a lease, with this process's streams.
-pub(super) async fn program(
-    rank: (LeaseId, u32),
-    command: Vec<String>,
-    tty: bool,
-    client: &Client,
-    console: &mut Console<'_>,
-) -> Result<u8, CliError> {
-    run(rank.0, ExecArgs::new(rank, command, Some(tty)), client, console).await
-}
-
 /// Runs a session's command and then releases its lease. `None` if the lease ended before the command could start.
 pub(super) async fn session(
     lease: LeaseId,
@@ -278,7 +250,17 @@ pub(super) async fn session(
     let still_active =
         format!("{lease} has not ended: `holdfast exec {lease}` opens a shell, `holdfast release {lease}` ends it");
     console.note(&format!("Submitted {lease}; it is released when the session exits"));
-    let args = ExecArgs::new((lease, 0), command, None);
+    let args = ExecArgs {
+        lease: LeaseRef::Id(lease),
+        rank: 0,
+        tty: false,
+        no_tty: false,
+        _stdin: true,
+        no_stdin: false,
+        forward_agent: false,
+        as_ssh: false,
+        command,
+    };
     let ended = tokio::select! {
         ended = run(lease, args, client, console) => ended,
         code = interrupts.next() => return Err(interrupted(code, still_active)),

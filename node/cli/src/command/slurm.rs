@@ -6,6 +6,7 @@ mod interactive;
 mod partition;
 mod place;
 mod query;
+mod session;
 mod submit;
 
 use std::ffi::OsString;

@@ -20,7 +20,12 @@ pub(crate) fn with_input<T>(command: impl FnOnce(&mut dyn BufRead) -> T) -> T {
 
 /// Standard input, without the buffer of [`with_input`].
 pub(crate) fn stdin() -> io::Result<File> {
-    io::stdin().as_fd().try_clone_to_owned().map(File::from)
+    unlocked(io::stdin())
+}
+
+/// Returns a standard stream, for use outside the thread that has locked it.
+pub(crate) fn unlocked(stream: impl AsFd) -> io::Result<File> {
+    stream.as_fd().try_clone_to_owned().map(File::from)
 }
 
 /// Whether standard input may have data, and can be read without stopping a background job.

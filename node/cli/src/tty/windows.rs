@@ -1,7 +1,7 @@
 //! The console and standard input on Windows, set up to behave like a terminal of Unix.
 
 use std::io::{self, BufRead, BufReader, IsTerminal, Read};
-use std::os::windows::io::AsRawHandle;
+use std::os::windows::io::{AsHandle, AsRawHandle};
 use std::time::Duration;
 
 use holdfast_client::wire::job::Size;
@@ -104,6 +104,11 @@ impl Read for Stdin {
             }
         }
     }
+}
+
+/// Returns a standard stream, for use outside the thread that has locked it.
+pub(crate) fn unlocked(stream: impl AsHandle) -> io::Result<std::fs::File> {
+    stream.as_handle().try_clone_to_owned().map(Into::into)
 }
 
 /// Whether standard input may have data.

@@ -4,11 +4,11 @@ use std::os::unix::process::ExitStatusExt;
 use std::path::PathBuf;
 use std::process::ExitStatus;
 
-use base64::prelude::{BASE64_STANDARD, Engine as _};
 use serde::{Deserialize, Serialize};
 
 use super::step::{Step, StepRequest};
 use crate::environment::Variables;
+use crate::link::{Data, Stream};
 
 /// One node of a job.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -41,8 +41,8 @@ pub(super) enum Message {
     Signal(i32, Scope),
     /// The job has asked for its own requeue, and so needs no warning of it.
     Requeued,
-    /// To rank 0 of an allocation, which lasts until `Exited` or the end of the connection.
-    Hold,
+    /// With a session's name, and whether it must exist. The lines of its [link](crate::link) follow in both directions.
+    Attach(String, bool),
 }
 
 /// A process of a step.
@@ -68,26 +68,6 @@ pub(super) enum Scope {
     /// The script's shell, without its children.
     Batch,
     All,
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum Stream {
-    Out,
-    Error,
-}
-
-/// Bytes in Base64.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-pub(super) struct Data(String);
-
-impl Data {
-    pub(super) fn new(bytes: &[u8]) -> Self {
-        Self(BASE64_STANDARD.encode(bytes))
-    }
-
-    pub(super) fn bytes(&self) -> Vec<u8> {
-        BASE64_STANDARD.decode(&self.0).unwrap_or_default()
-    }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

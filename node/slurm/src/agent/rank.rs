@@ -16,12 +16,13 @@ use super::job::{self, Job, variable};
 use super::message::{Host, Message, Outcome, Scope};
 use super::state::{Agent, Phase};
 use super::step::StepRequest;
-use super::{on_signals, script, task};
+use super::{on_signals, script, session, task};
 use crate::Error;
 use crate::launch::{self, Launch};
+use crate::link::DETACHED_MAX;
 
-/// An allocation whose client has gone ends after this long.
-const HOLDER_TIMEOUT: Duration = Duration::from_secs(30);
+/// Time for the clients of a stopped job to take its last output.
+const DELIVERY_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(super) fn run() -> Result<u8, Error> {
     let mut launch = Launch::unpack(&variable::<String>(launch::VARIABLE)?)?;
@@ -60,7 +61,7 @@ pub(super) fn run() -> Result<u8, Error> {
         std::thread::spawn(move || await_leader(&waiting, leader));
     } else if script.is_empty() {
         std::thread::spawn(move || {
-            std::thread::sleep(HOLDER_TIMEOUT);
+            std::thread::sleep(DETACHED_MAX);
             waiting.change(|state| state.outcome = state.outcome.or((!state.is_held).then_some(Outcome::Code(1))));
         });
     } else {
@@ -73,6 +74,9 @@ pub(super) fn run() -> Result<u8, Error> {
     }
     let outcome = state.outcome.filter(|_| state.phase == Phase::Running || rank == 0);
     let outcome = outcome.unwrap_or(Outcome::Signal(SIGTERM));
+    agent.linger(state, DELIVERY_TIMEOUT, |state| {
+        state.phase > Phase::Running && state.entered > 0
+    });
     if let Outcome::Signal(signal) = outcome {
         // The lease then reports the signal as the script's. The first process of a container survives this.
         let _ = signal_hook::low_level::emulate_default_handler(signal);
@@ -138,13 +142,10 @@ fn serve(agent: &Arc<Agent>, message: Message, mut channel: Channel) -> io::Resu
                 agent.terminate();
             }
         }
-        Message::Hold => {
-            agent.change(|state| state.is_held = true);
-            let outcome = match channel.send(&Message::Done).and_then(|()| channel.receive()) {
-                Ok(Message::Exited(outcome)) => outcome,
-                _ => Outcome::Code(1),
-            };
-            agent.change(|state| state.outcome = Some(outcome));
+        Message::Attach(name, resumes) => {
+            channel.stream().set_read_timeout(Some(DETACHED_MAX))?;
+            session::attach(agent, name, resumes, channel);
+            return Ok(());
         }
         _ => return Err(io::ErrorKind::InvalidData.into()),
     }

@@ -1,25 +1,38 @@
-//! What a client outside a job runs inside it, through `exec`.
+//! What a client outside a job runs inside it.
 
 use std::fs;
-use std::io::{self, BufRead, Read};
+use std::io::{self, BufRead, IsTerminal, Write};
+use std::os::fd::AsFd;
 
+use holdfast_base::channel::Channel;
 use holdfast_proto::restart::Signal;
 
 use super::job::{self, Job};
-use super::message::{Message, Outcome, Scope};
+use super::message::{Message, Scope};
 use crate::Error;
 use crate::launch::Stash;
 use crate::options::{Options, Table};
 use crate::request::hosts;
 
-/// Prints the allocation's variables, and ends it with the exit code that standard input then has.
-pub(super) fn hold() -> Result<u8, Error> {
-    let (job, mut line) = (Job::awaited()?, String::new());
-    let mut channel = job.request(0, &Message::Hold)?;
-    channel.receive::<Message>()?;
-    println!("{}", serde_json::json!(job.variables));
-    io::BufReader::new(super::stdin()?).read_line(&mut line)?;
-    channel.send(&Message::Exited(Outcome::Code(line.trim().parse().unwrap_or(1))))?;
+/// Passes the lines of a [link](crate::link) between the standard streams and this rank's agent, until either ends.
+pub(super) fn attach(name: &str, resumes: bool) -> Result<u8, Error> {
+    let job = Job::awaited()?;
+    // A job that is being stopped still has output. This ends with the agent.
+    super::on_signals(&[nix::libc::SIGTERM], drop)?;
+    let Channel {
+        mut sender,
+        mut receiver,
+    } = job.request(job.rank, &Message::Attach(name.to_owned(), resumes))?;
+    let mut lines = io::BufReader::new(super::stdin()?).lines().map_while(Result::ok);
+    std::thread::spawn(move || {
+        drop(lines.try_for_each(|line| sender.send(&line)));
+        // The daemon has gone. The client connects again after any signal.
+        signal_hook::low_level::emulate_default_handler(nix::libc::SIGHUP)
+    });
+    let mut output = fs::File::from(io::stdout().as_fd().try_clone_to_owned()?);
+    while let Ok(line) = receiver.receive::<String>() {
+        output.write_all((line + "\n").as_bytes())?;
+    }
     Ok(0)
 }
 
@@ -39,19 +52,15 @@ pub(super) fn signal(signal: &str, scope: &str) -> Result<u8, Error> {
     Ok(0)
 }
 
-/// Stores standard input for [`enter`]. A command line would show the variables to others, and a terminal would echo them.
-pub(super) fn stash(name: &str) -> Result<u8, Error> {
-    let (_job, mut json) = (Job::awaited()?, Vec::new());
-    super::stdin()?.read_to_end(&mut json)?;
-    job::create(&format!("stash-{name}"), &json, 0o600)?;
-    Ok(0)
-}
-
 /// Runs the `srun` that has been stashed.
 pub(super) fn enter(name: &str) -> Result<u8, Error> {
     let (job, path) = (Job::awaited()?, job::path(&format!("stash-{name}"))?);
     let stash: Stash = serde_json::from_slice(&fs::read(&path)?).map_err(io::Error::from)?;
     fs::remove_file(path)?;
+    if io::stdin().is_terminal() {
+        let controls = rustix::process::setsid().and_then(|_| rustix::process::ioctl_tiocsctty(io::stdin()));
+        controls.map_err(io::Error::from)?;
+    }
     if std::env::set_current_dir(&stash.directory).is_err() {
         let fallback = std::path::Path::new(&job.launch.job.directory);
         let (named, shown) = (stash.directory.display(), fallback.display());
@@ -66,7 +75,6 @@ pub(super) fn enter(name: &str) -> Result<u8, Error> {
     if stash.is_whole_job {
         options.remove(&[
             "chdir",
-            "container-workdir",
             "time",
             "gres",
             "gpus",

@@ -13,10 +13,11 @@ use nix::libc::{SIGALRM, SIGCONT, SIGHUP, SIGINT, SIGKILL, SIGQUIT, SIGTERM, SIG
 use self::output::Outputs;
 use self::tasks::Planned;
 use super::job::{self, Job};
-use super::message::{Data, Message, Outcome, Scope, Stream};
+use super::message::{Message, Outcome, Scope};
 use super::step::{Step, StepRequest};
 use super::{on_signals, say, task};
 use crate::environment::Variables;
+use crate::link::{Data, READ_BYTES, Stream};
 use crate::options::Options;
 use crate::{Error, units};
 
@@ -27,6 +28,8 @@ enum Event {
     /// With the task's place among the planned ones.
     Exited(usize, Outcome),
     Signal(i32),
+    /// Output was lost.
+    Unwritten(io::Error),
     /// A limit has passed.
     Timeout,
     /// The tasks have had their time after SIGTERM.
@@ -229,22 +232,21 @@ fn run(job: &Job, step: &Step, planned: &[Planned], outputs: &Outputs, policy: &
 /// Copies a task's output until it exits. `None` if the connection is lost.
 fn relay(at: usize, mut receiver: Receiver, outputs: &Outputs, events: &mpsc::Sender<Event>) -> Option<Outcome> {
     let (mut output, mut error) = (outputs.writer(at, Stream::Out), outputs.writer(at, Stream::Error));
-    loop {
-        let written = match receiver.receive().ok()? {
-            Message::Output(Stream::Out, data) => output.write_all(&data.bytes()),
-            Message::Output(Stream::Error, data) => error.write_all(&data.bytes()),
-            Message::Exited(outcome) => return Some(outcome),
-            _ => return None,
+    let check = |written: io::Result<()>| written.or_else(|error| events.send(Event::Unwritten(error))).ok();
+    let outcome = loop {
+        match receiver.receive() {
+            Ok(Message::Output(Stream::Out, data)) => check(output.write_all(&data.bytes())),
+            Ok(Message::Output(Stream::Error, data)) => check(error.write_all(&data.bytes())),
+            Ok(Message::Exited(outcome)) => break Some(outcome),
+            _ => break None,
         };
-        // As in `srun yes | head`. A full disk, in contrast, does not stop a job.
-        if written.is_err_and(|error| error.kind() == io::ErrorKind::BrokenPipe) {
-            drop(events.send(Event::Kill));
-        }
-    }
+    };
+    check(output.flush().and(error.flush()));
+    outcome
 }
 
 fn broadcast_input(mut input: impl Read, mut senders: Vec<Sender>) {
-    let mut buffer = vec![0; task::READ_BYTES];
+    let mut buffer = vec![0; READ_BYTES];
     while !senders.is_empty() {
         let count = input.read(&mut buffer).unwrap_or(0);
         let message = Message::Input(Data::new(&buffer[..count]));
@@ -271,6 +273,7 @@ fn supervise(
     };
     later(policy.limit_ms, Event::Timeout);
     let (mut left, mut highest, mut is_terminating, mut is_killed) = (planned.len(), 0, false, false);
+    let mut has_lost_output = false;
     while left > 0
         && let Ok(event) = received.recv()
     {
@@ -280,6 +283,18 @@ fn supervise(
                 (left, highest) = (left - 1, highest.max(outcome.code()));
                 report(job, &planned[at], outcome);
                 policy.kills_on_bad_exit && outcome.code() != 0
+            }
+            // As in `srun yes | head`.
+            Event::Unwritten(error) if error.kind() == io::ErrorKind::BrokenPipe => {
+                drop(events.send(Event::Kill));
+                false
+            }
+            // A full disk does not stop the tasks, whose results may go elsewhere. But the step has not succeeded.
+            Event::Unwritten(error) => {
+                if !std::mem::replace(&mut has_lost_output, true) {
+                    say(format_args!("error: cannot write the output: {error}"));
+                }
+                false
             }
             Event::Timeout => true,
             // The agents signal the tasks themselves, whose last output must still be written.
@@ -301,7 +316,7 @@ fn supervise(
             later(Some(job.launch.kill_wait_ms), Event::Kill);
         }
     }
-    highest
+    highest.max(has_lost_output.into())
 }
 
 fn report(job: &Job, task: &Planned, outcome: Outcome) {

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Write};
 use std::os::unix::process::CommandExt;
 use std::process::{Child, Command};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
 use holdfast_base::env::{Clock, OsClock};
@@ -15,6 +15,7 @@ use super::job::Job;
 use super::lock;
 use super::message::{Outcome, Scope};
 use super::step::Step;
+use crate::link::Link;
 
 /// The lease's time begins a moment before or after the agent's.
 const EXPIRY_SLACK_S: u64 = 5;
@@ -44,6 +45,10 @@ pub(super) struct State {
     /// On rank 0, that of the script or of the holder. Elsewhere it is set once rank 0 has ended.
     pub(super) outcome: Option<Outcome>,
     pub(super) is_held: bool,
+    /// By name. Those that have ended stay, so that none begins twice.
+    pub(super) sessions: BTreeMap<String, Weak<Link>>,
+    /// The sessions that run an `srun`, or have yet to deliver its end.
+    pub(super) entered: u32,
     /// The script's standard error.
     pub(super) log: Option<std::fs::File>,
 }
@@ -83,6 +88,16 @@ impl State {
     }
 }
 
+/// Waits for a child's exit, without reaping it.
+pub(super) fn await_exit(pid: Pid) -> Outcome {
+    let status = rustix::io::retry_on_intr(|| waitid(WaitId::Pid(pid), WaitIdOptions::EXITED | WaitIdOptions::NOWAIT));
+    let (signal, code) = status
+        .ok()
+        .flatten()
+        .map_or((None, None), |it| (it.terminating_signal(), it.exit_status()));
+    signal.map_or(Outcome::Code(code.unwrap_or(1) as u8), Outcome::Signal)
+}
+
 pub(super) struct Agent {
     pub(super) job: Job,
     state: Mutex<State>,
@@ -106,6 +121,11 @@ impl Agent {
         waited.unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Waits while a condition holds, at most this long.
+    pub(super) fn linger(&self, state: MutexGuard<'_, State>, limit: Duration, holds: impl Fn(&State) -> bool) {
+        drop(self.changed.wait_timeout_while(state, limit, |state| holds(state)));
+    }
+
     /// Starts the script, or a task of a step.
     pub(super) fn spawn(&self, command: &mut Command, step: Option<u32>) -> io::Result<Child> {
         self.change(|state| {
@@ -122,12 +142,7 @@ impl Agent {
     /// Waits for a process, and passes its outcome to `report` while it still counts as running.
     pub(super) fn reap(&self, mut child: Child, report: impl FnOnce(Outcome)) {
         let pid = Pid::from_child(&child);
-        let status =
-            rustix::io::retry_on_intr(|| waitid(WaitId::Pid(pid), WaitIdOptions::EXITED | WaitIdOptions::NOWAIT));
-        let (signal, code) = status
-            .ok()
-            .flatten()
-            .map_or((None, None), |it| (it.terminating_signal(), it.exit_status()));
+        let outcome = await_exit(pid);
         if lock(&self.state)
             .processes
             .get(&pid.as_raw_pid())
@@ -136,7 +151,7 @@ impl Agent {
             // What a task leaves behind ends with it. What the script leaves ends with the lease.
             let _ = kill_process_group(pid, Signal::KILL);
         }
-        report(signal.map_or(Outcome::Code(code.unwrap_or(1) as u8), Outcome::Signal));
+        report(outcome);
         self.change(|state| state.processes.remove(&pid.as_raw_pid()));
         let _ = child.wait();
     }
@@ -155,7 +170,8 @@ impl Agent {
         });
     }
 
-    /// Follows the supervisor's SIGTERM. A job that will start again gets its own signal, on which tools save their state.
+    /// Follows the supervisor's SIGTERM. A job that will start again gets its own signal, on which tools save their state,
+    /// and SIGTERM with the supervisor's second.
     pub(super) fn stop(self: &Arc<Self>) {
         // It exists already after an earlier signal.
         let _ = Job::mark_stopping();

@@ -5,15 +5,14 @@ use std::os::fd::AsFd;
 use std::process::{Command, Stdio};
 use std::sync::Mutex;
 
-use holdfast_base::channel::{Channel, Receiver, Sender};
+use holdfast_base::channel::{Channel, Receiver};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 
 use super::job::Job;
 use super::lock;
-use super::message::{Data, Message, Outcome, Stream, Task};
+use super::message::{Message, Outcome, Task};
 use super::state::Agent;
-
-pub(super) const READ_BYTES: usize = 64 << 10;
+use crate::link::{Data, READ_BYTES, Stream};
 
 /// Returns the task's command, with the variables of this node.
 pub(super) fn command(job: &Job, task: &Task) -> Command {
@@ -71,9 +70,13 @@ pub(super) fn run(agent: &Agent, task: &Task, mut channel: Channel) -> io::Resul
     std::thread::spawn(move || forward_input(receiver, input));
     let (exited, running) = io::pipe()?;
     std::thread::scope(|scope| {
-        let relay = |stream, pipe| {
+        let relay = |stream, pipe: PipeReader| {
             let (sender, exited) = (&sender, &exited);
-            scope.spawn(move || forward_output(stream, pipe, exited, sender))
+            scope.spawn(move || {
+                forward_output(pipe, exited, |data| {
+                    lock(sender).send(&Message::Output(stream, data)).is_ok()
+                })
+            })
         };
         let relays = [relay(Stream::Out, output), relay(Stream::Error, error)];
         agent.reap(child, |outcome| {
@@ -94,7 +97,11 @@ fn forward_input(mut receiver: Receiver, mut input: Option<impl Write>) {
 }
 
 /// Ends when the pipe is closed, or is empty after the task has exited: a daemon that it has started may keep it open.
-fn forward_output(stream: Stream, mut pipe: PipeReader, exited: &PipeReader, sender: &Mutex<Sender>) -> io::Result<()> {
+pub(super) fn forward_output(
+    mut pipe: impl Read + AsFd,
+    exited: &PipeReader,
+    send: impl Fn(Data) -> bool,
+) -> io::Result<()> {
     let mut buffer = vec![0; READ_BYTES];
     loop {
         let mut both = [pipe.as_fd(), exited.as_fd()].map(|fd| PollFd::new(fd, PollFlags::POLLIN));
@@ -107,9 +114,8 @@ fn forward_output(stream: Stream, mut pipe: PipeReader, exited: &PipeReader, sen
         } else {
             pipe.read(&mut buffer)?
         };
-        if count == 0 {
+        if count == 0 || !send(Data::new(&buffer[..count])) {
             return Ok(());
         }
-        lock(sender).send(&Message::Output(stream, Data::new(&buffer[..count])))?;
     }
 }

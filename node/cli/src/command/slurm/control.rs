@@ -3,6 +3,7 @@
 use holdfast_client::Client;
 use holdfast_client::wire::checkpoint::Migration;
 use holdfast_client::wire::cluster::Applied;
+use holdfast_client::wire::job::Frame;
 use holdfast_client::wire::slurm::SlurmJobView;
 use holdfast_proto::id::LeaseId;
 use holdfast_proto::restart::Signal;
@@ -13,10 +14,10 @@ use holdfast_slurm::{Error, hostlist};
 use reqwest::Method;
 
 use super::query::{fetch, recent_ms, select};
-use super::{Call, interactive, print};
-use crate::command::error::CliError;
-use crate::command::release;
+use super::{Call, print, session};
+use crate::command::error::{CliError, code};
 use crate::command::terminal::Console;
+use crate::command::{exec, release};
 
 pub(super) async fn scancel(call: &Call, client: &Client, console: &mut Console<'_>) -> Result<u8, Error> {
     let (options, mut filter) = (
@@ -49,15 +50,28 @@ pub(super) async fn scancel(call: &Call, client: &Client, console: &mut Console<
             _ if is_pending => call.note(&format!("job {} is pending, and gets no signal", job.id), console),
             (scopes, signal) => {
                 for scope in scopes.unwrap_or(vec!["steps"]) {
-                    let lease = LeaseId::from_index(job.id);
-                    interactive::run_agent((lease, 0), &[verb::SIGNAL, signal, scope], Vec::new(), client, console)
-                        .await?;
+                    send_signal(LeaseId::from_index(job.id), signal, scope, client).await?;
                 }
             }
         }
     }
     release::jobs(&cancelled, &live, client).await?;
     Ok(0)
+}
+
+async fn send_signal(lease: LeaseId, signal: &str, scope: &str, client: &Client) -> Result<(), Error> {
+    let connection = session::connect((lease, 0), &[verb::SIGNAL, signal, scope], client, |_| {}).await?;
+    let (mut errors, (_, no_input)) = (Vec::new(), tokio::sync::mpsc::channel(1));
+    let collect = async |frame| {
+        if let Frame::Stderr(data) = frame {
+            errors.extend(data);
+        }
+        Ok(true)
+    };
+    match exec::relay(connection, no_input, collect).await? {
+        code::DONE => Ok(()),
+        _ => Err(Error::failed(String::from_utf8_lossy(&errors).trim())),
+    }
 }
 
 /// Whether a word is a name or its start, as `scontrol` accepts.

@@ -1,16 +1,11 @@
-//! `srun` and `salloc`. Outside a job, they reach its agent through `exec`.
+//! `srun` and `salloc`. Outside a job, they have a session with its agent.
 
-use std::io::Cursor;
-
-use bytes::Bytes;
 use holdfast_client::Client;
-use holdfast_client::connection::{Receiver, Sender};
 use holdfast_client::wire::cluster::Applied;
-use holdfast_client::wire::job::{Control, Frame};
 use holdfast_proto::id::LeaseId;
-use holdfast_proto::slurm::{AGENT_PROGRAM, PROGRAMS_VARIABLE};
 use holdfast_slurm::environment::{self, Variables};
-use holdfast_slurm::launch::{Launch, Stash, verb};
+use holdfast_slurm::launch::{Launch, Stash};
+use holdfast_slurm::link::{DETACHED_MAX, Item};
 use holdfast_slurm::options::{Options, Table};
 use holdfast_slurm::report::Filter;
 use holdfast_slurm::request::dependency::JobId;
@@ -19,9 +14,9 @@ use reqwest::Method;
 
 use super::Call;
 use super::query::select;
+use super::session::{Session, step};
 use super::submit::Submission;
-use crate::command::error::{CliError, code};
-use crate::command::exec;
+use crate::command::error::code;
 use crate::command::interrupt::Interrupts;
 use crate::command::terminal::Console;
 
@@ -56,55 +51,6 @@ pub(super) fn step_in_own_job(call: &Call, console: &Console<'_>) -> Option<Resu
     None
 }
 
-fn agent_command(words: &[&str]) -> Vec<String> {
-    let script =
-        format!(r#"exec "${{{PROGRAMS_VARIABLE}:?the job was not submitted with sbatch}}/{AGENT_PROGRAM}" "$@""#);
-    ["/bin/sh", "-c", &script, "sh"]
-        .iter()
-        .chain(words)
-        .map(|word| (*word).to_owned())
-        .collect()
-}
-
-async fn connect(
-    (lease, rank): (LeaseId, u32),
-    words: &[&str],
-    client: &Client,
-    on_wait: impl FnMut(&str),
-) -> Result<(Sender, Receiver), CliError> {
-    let first = Control::Exec {
-        command: agent_command(words),
-        terminal: None,
-    };
-    Ok(exec::connect(client, lease, rank, first, on_wait).await?)
-}
-
-/// Runs a verb of a rank's agent with this input.
-pub(super) async fn run_agent(
-    rank: (LeaseId, u32),
-    words: &[&str],
-    input: Vec<u8>,
-    client: &Client,
-    console: &mut Console<'_>,
-) -> Result<(), Error> {
-    let (connection, (to, frames)) = (
-        connect(rank, words, client, |text| console.note(text)).await?,
-        tokio::sync::mpsc::channel(4),
-    );
-    exec::pump(Cursor::new(input), to);
-    let mut errors = Vec::new();
-    let collect = async |frame| {
-        if let Frame::Stderr(data) = frame {
-            errors.extend(data);
-        }
-        Ok(true)
-    };
-    match exec::relay(connection, frames, collect).await? {
-        code::DONE => Ok(()),
-        _ => Err(Error::failed(String::from_utf8_lossy(&errors).trim())),
-    }
-}
-
 /// Runs this `srun` inside a job whose nodes are `hosts`.
 async fn enter(
     call: &Call,
@@ -129,23 +75,7 @@ async fn enter(
         nodes: hosts.to_vec(),
         is_whole_job,
     };
-    let name = client.new_request_id().to_string();
-    run_agent(
-        rank,
-        &[verb::STASH, &name],
-        serde_json::json!(stash).to_string().into_bytes(),
-        client,
-        console,
-    )
-    .await?;
-    Ok(exec::program(
-        rank,
-        agent_command(&[verb::ENTER, &name]),
-        call.options.has("pty"),
-        client,
-        console,
-    )
-    .await?)
+    step(call, rank, stash, client, console).await
 }
 
 pub(super) async fn srun(call: Call, client: &Client, console: &mut Console<'_>) -> Result<u8, Error> {
@@ -153,7 +83,7 @@ pub(super) async fn srun(call: Call, client: &Client, console: &mut Console<'_>)
     check(&call, id.is_some())?;
     let Some(id) = id else {
         let program = call.operands[0].clone();
-        let step = async |call: &Call, lease, variables: Variables, console: &mut Console<'_>| {
+        let run = async |call: &Call, lease, variables: Variables, console: &mut Console<'_>| {
             let hosts = variables
                 .get("SLURM_JOB_NODELIST")
                 .map(|list| hostlist::expand(list, hostlist::NAMES_MAX));
@@ -166,7 +96,7 @@ pub(super) async fn srun(call: Call, client: &Client, console: &mut Console<'_>)
             )
             .await
         };
-        return allocate(call, ("SLURM", &program), step, client, console).await;
+        return allocate(call, ("SLURM", &program), run, client, console).await;
     };
     let mut filter = Filter::default();
     filter.ids.push(id);
@@ -218,38 +148,19 @@ async fn allocate(
     let (mut interrupts, lease) = (Interrupts::listen(), submission.submit(client).await?);
     let is_granted = std::cell::Cell::new(false);
     let held = async {
-        let (mut sender, mut receiver) =
-            connect((lease, 0), &[verb::HOLD], client, |text| call.note(text, console)).await?;
-        let mut line = Vec::new();
-        while !line.ends_with(b"\n") {
-            match receiver.next().await.map_err(CliError::from)? {
-                Frame::Stdout(data) => line.extend(data),
-                Frame::Control(Control::Exit(_) | Control::Error(_)) => {
-                    return Err(Error::failed(format!(
-                        "job {} has ended; see `holdfast logs {lease}`",
-                        lease.index
-                    )));
-                }
-                _ => {}
-            }
-        }
+        let mut session = Session::new((lease, 0), Item::Hold, client);
+        let Item::Granted(variables) = session.next(|text| call.note(text, console)).await? else {
+            return Err(Error::failed("the job's agent has not granted the allocation"));
+        };
         is_granted.set(true);
-        let variables = serde_json::from_slice(&line).map_err(std::io::Error::from)?;
-        let mut ended = std::pin::pin!(async {
-            while receiver
-                .next()
-                .await
-                .is_ok_and(|frame| !matches!(frame, Frame::Control(Control::Exit(_))))
-            {}
-        });
         let mut used = std::pin::pin!(use_job(&call, lease, variables, console));
         tokio::select! {
             code = &mut used => {
-                sender.send(Frame::Stdin(Bytes::from(format!("{}\n", code.as_ref().map_or(1, |code| *code))))).await;
-                ended.await;
+                session.link.send(Item::Exited(code.as_ref().map_or(1, |code| *code)));
+                session.finish(DETACHED_MAX).await;
                 code
             }
-            () = &mut ended => {
+            _ = session.next(|_| {}) => {
                 eprintln!("{}: Job allocation {} has been revoked", call.name, lease.index);
                 used.await
             }

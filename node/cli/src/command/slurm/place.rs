@@ -146,11 +146,7 @@ impl Shared {
             sees_host,
             is_local,
         };
-        for mount in options.list("container-mounts").into_iter().flatten() {
-            let volume = crate::command::job::volume(mount).map_err(|_| Error::invalid("container-mounts"))?;
-            job.volumes
-                .extend((volume.source != volume.target || !shared.contains(volume.source.as_ref())).then_some(volume));
-        }
+        job.volumes.extend(shared.container_mounts(options, own)?);
         inherited.retain(|volume| {
             job.volumes
                 .iter()
@@ -158,6 +154,26 @@ impl Shared {
         });
         job.volumes.extend(inherited);
         Ok(shared)
+    }
+
+    /// Returns the mounts of `--container-mounts` that a job does not have anyway.
+    fn container_mounts(&self, options: &Options, own: Option<&LeaseView>) -> Result<Vec<Volume>, Error> {
+        let mut volumes = Vec::new();
+        for mount in options.list("container-mounts").into_iter().flatten() {
+            let volume = crate::command::job::volume(mount).map_err(|_| Error::invalid("container-mounts"))?;
+            let source = Path::new(&volume.source);
+            let holds_source = |mount: &Mount| mount.access.is_some() && source.starts_with(&mount.target);
+            if source == Path::new(&volume.target) && self.contains(source) {
+                continue;
+            } else if own.is_some_and(|own| own.mounts.iter().any(holds_source)) {
+                return Err(Error::failed(format!(
+                    "--container-mounts cannot move a directory of a shared volume; the job has it at {}",
+                    volume.source
+                )));
+            }
+            volumes.push(volume);
+        }
+        Ok(volumes)
     }
 
     /// Whether a path is shared even if the nodes are other machines.

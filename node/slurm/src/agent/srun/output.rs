@@ -11,9 +11,8 @@ use super::tasks::Planned;
 use crate::Error;
 use crate::agent::job::{self, Job};
 use crate::agent::lock;
-use crate::agent::message::Stream;
-use crate::agent::task::READ_BYTES;
 use crate::environment::Variables;
+use crate::link::{READ_BYTES, Stream};
 use crate::options::Options;
 use crate::pattern::Symbols;
 
@@ -129,12 +128,5 @@ impl Write for Writer<'_> {
 
     fn flush(&mut self) -> io::Result<()> {
         self.emit(self.pending.len())
-    }
-}
-
-impl Drop for Writer<'_> {
-    fn drop(&mut self) {
-        // The step has ended, so nothing could follow from a failure.
-        let _ = self.flush();
     }
 }
