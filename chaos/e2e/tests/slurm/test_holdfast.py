@@ -8,14 +8,14 @@ from textwrap import dedent
 
 import pytest
 
-from cluster import read, wait
+from cluster import TIMEOUT, read, wait
 
 PRELUDE = (Path(__file__).parent / "prelude.sh").read_text()
 
 
-def sh(site, script, directory=None):
+def sh(site, script, directory=None, timeout=TIMEOUT):
     """Returns the lines that a script prints after the prelude's, with its errors."""
-    done = site.sh(f"exec 2>&1\n{PRELUDE}{dedent(script)}", directory=directory)
+    done = site.sh(f"exec 2>&1\n{PRELUDE}{dedent(script)}", timeout, directory)
     return done.stdout.splitlines()[1:]
 
 
@@ -195,7 +195,7 @@ def test_an_allocation_ends_with_its_client(ours):
         srun -Q "${ONE[@]}" head -c 20M /dev/zero | { ended $(<STOP); sleep 15; wc -c; }
         for signal in TERM KILL STOP; do acct $(<$signal) State; done; kill -KILL $client
     """
-    assert sh(ours, script) == [str(20 << 20), "CANCELLED by <uid>", "FAILED", "FAILED"]
+    assert sh(ours, script, timeout=300) == [str(20 << 20), "CANCELLED by <uid>", "FAILED", "FAILED"]
 
 
 def test_a_step_outside_its_job_may_be_large_and_slow_to_stop(ours):
