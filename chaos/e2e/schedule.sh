@@ -3,14 +3,14 @@
 # A suite may have a line of each kind. It then runs the files of both, or with HOLDFAST_QUICK those of its `ci` line.
 
 ci promises promises/test_promises*.py
-ci containers containers/test_{run,sandbox,images,docker,storage,confinement,buckets,backups,volumes}.py
-ci console console/test_*.py
-ci failover data/test_failover.py
+ci containers containers/test_sandbox.py
 ci serving serving/test_serving.py
-ci python python/test_{python,workspaces_python,upload}.py
+ci failover data/test_failover.py
+ci console console/test_console_{amount,journey,server,sign_in,source}.py
 ci billing billing/test_billing_*.py
 ci clients clients/test_{cloudevents,limits,prometheus,alerts}.py
 ci nvml gpus/test_{nvml,cdi}.py
+ci python python/test_python.py
 ci sweeps sweeps/test_sweeps.py
 
 nightly upgrade compat/test_upgrade*.py
@@ -18,7 +18,9 @@ nightly api compat/test_{compat,api}.py
 nightly tutorials clients/test_tutorials.py
 nightly clients clients/test_openapi.py # Generating its requests takes five minutes of CPU.
 nightly promises                        # All seeds.
-nightly console                         # The tests that CI deselects.
+nightly containers containers/test_{run,images,docker,storage,confinement,buckets,backups,volumes}.py
+nightly console console/test_console{,_arrays,_install}.py
+nightly python python/test_{workspaces_python,upload}.py
 nightly serving serving/test_services_*.py
 nightly sweeps sweeps/test_sweeps_*.py
 nightly customers customers/test_*.py

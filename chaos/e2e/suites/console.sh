@@ -16,5 +16,5 @@ if [[ ! -f $JUPYTER/installed ]]; then
 fi
 tools_ready
 env -C chaos/e2e/oidc "$PWD/node/console/node_modules/.bin/biome" ci --error-on-warnings
-quick="not test_console_arrays and (not test_console_journey or (stranger and zh))"
+quick="not test_console_journey or (stranger and zh)"
 pytest -rs --durations=5 -k "${HOLDFAST_QUICK:+$quick}" "${TESTS[@]}"

@@ -2,7 +2,6 @@
 
 import json
 import re
-import subprocess
 from pathlib import Path
 
 import pytest
@@ -66,13 +65,6 @@ def sign_in_as(page, name):
     page.get_by_role("link", name="Sign in with Test SSO").click()
     page.get_by_label("Name").fill(name)
     button(page, "Sign in").click()
-
-
-def test_the_source_fits_the_api(cluster):
-    document = cluster.root / "openapi.json"
-    document.write_text(cluster.http("GET", "/openapi.json", token="")[1])
-    subprocess.run(["npm", "run", "--silent", "types", "--", document], cwd=CONSOLE, check=True)
-    subprocess.run(["npm", "run", "--silent", "check"], cwd=CONSOLE, check=True)
 
 
 @pytest.mark.parametrize(("name", "cause"), [("expired", "expired"), ("audience", "audience")])
