@@ -44,6 +44,7 @@ def test_freeze_thaw_reattach_and_graceful_stop(tenant, rental, mode):
     node.stop()
     wait(lambda: ticking(directory / "work/ticks"), "a tick without the daemon")
     node.start()
+    wait(lambda: rental.view()[node.name]["status"] == "ready", "the node to be ready")
     assert tenant.ok("exec", lease, "echo", "attached") == "attached\n"
 
     # Until the daemon has ended its restart grace period, the workload would run on for two minutes.
