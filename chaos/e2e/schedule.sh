@@ -3,7 +3,7 @@
 # A suite may have a line of each kind. It then runs the files of both, or with HOLDFAST_QUICK those of its `ci` line.
 
 ci promises promises/test_promises*.py
-ci containers containers/test_sandbox.py
+ci containers containers/test_{run,sandbox}.py
 ci serving serving/test_serving.py
 ci failover data/test_failover.py
 ci console console/test_console_{amount,journey,server,sign_in,source}.py
@@ -18,7 +18,7 @@ nightly api compat/test_{compat,api}.py
 nightly tutorials clients/test_tutorials.py
 nightly clients clients/test_openapi.py # Generating its requests takes five minutes of CPU.
 nightly promises                        # All seeds.
-nightly containers containers/test_{run,images,docker,storage,confinement,buckets,backups,volumes}.py
+nightly containers containers/test_{images,docker,storage,confinement,buckets,backups,volumes}.py
 nightly console console/test_console{,_arrays,_install}.py
 nightly python python/test_{workspaces_python,upload}.py
 nightly serving serving/test_services_*.py
