@@ -22,6 +22,9 @@ use std::time::{Duration, UNIX_EPOCH};
 use holdfast_proto::checkpoint::Chunk;
 use holdfast_proto::job::FileEntry;
 
+#[cfg(target_os = "linux")]
+#[doc(hidden)]
+pub use self::linux::{FETCH, fetch};
 pub use self::platform::{Dir, local_path, mode_of, remote_path};
 
 /// Bounds the recursion and the open directories of a walk. It exceeds the depth of a checkpoint or a snapshot, so that both can be

@@ -45,6 +45,9 @@ pub struct Writer {
     unsealed: Option<Vec<PackWriter>>,
     /// The store is a [`Cache`]: it is never garbage-collected, and writing to it never triggers eviction.
     is_cache: bool,
+    /// Chunks that a snapshot may refer to although the store lacks them, and the nodes that have them.
+    pub(crate) borrowed: BTreeSet<Chunk>,
+    pub(crate) lenders: Vec<NodeId>,
 }
 
 impl Writer {
@@ -58,6 +61,8 @@ impl Writer {
             pack_bytes: 0,
             unsealed: None,
             is_cache: false,
+            borrowed: BTreeSet::new(),
+            lenders: Vec::new(),
         }
     }
 
@@ -84,7 +89,7 @@ impl Writer {
 
     /// Pins a stored chunk against garbage collection. Returns false if the chunk is absent and must be added.
     pub fn keep(&self, chunk: Chunk) -> bool {
-        self.store.pin_present(&self.pin, chunk)
+        self.store.pin_present(&self.pin, chunk) || self.borrowed.contains(&chunk)
     }
 
     pub(crate) fn put(&mut self, chunk: Chunk, data: &[u8]) -> Result<()> {

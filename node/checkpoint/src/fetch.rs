@@ -87,8 +87,12 @@ impl Fetcher {
 
     /// Hides a transfer that only reads file lists.
     pub(crate) fn unlisted(self) -> Self {
-        lock(&self.context.transfers).retain(|transfer| !Arc::ptr_eq(transfer, &self.progress));
+        self.unlist();
         self
+    }
+
+    pub(crate) fn unlist(&self) {
+        lock(&self.context.transfers).retain(|transfer| !Arc::ptr_eq(transfer, &self.progress));
     }
 
     /// Returns the read window divided among the packs that are fetched concurrently.

@@ -62,6 +62,7 @@ pub(crate) struct Stat {
     pub(crate) owner: (u32, u32),
     pub(crate) has_links: bool,
     pub(crate) disk_bytes: u64,
+    pub(crate) accessed: Time,
 }
 
 impl Stat {
@@ -85,6 +86,7 @@ impl From<fs::Stat> for Stat {
             owner: (stat.st_uid, stat.st_gid),
             has_links: stat.st_nlink > 1,
             disk_bytes: stat.st_blocks.cast_unsigned() * 512,
+            accessed: (stat.st_atime, stat.st_atime_nsec as u32),
         }
     }
 }
@@ -103,6 +105,7 @@ impl From<&std::fs::Metadata> for Stat {
             owner: (found.uid(), found.gid()),
             has_links: found.nlink() > 1,
             disk_bytes: found.blocks() * 512,
+            accessed: (found.atime(), found.atime_nsec() as u32),
         }
     }
 }

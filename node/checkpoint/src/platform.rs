@@ -11,6 +11,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
+use holdfast_executor::supervisor::placeholders::table::check_no_writer;
 use holdfast_executor::supervisor::record::{self, CHECKPOINTS_DIR, EXIT_FILE, ExitRecord};
 use holdfast_proto::placement::Exit;
 use holdfast_storage::disk::{Disk, DiskFile, Open};
@@ -31,8 +32,6 @@ const RESERVE_BYTES_MAX: u64 = 1 << 30;
 pub(crate) const SYNCED_SINGLY_MAX: usize = 64;
 /// From this size, a file is worth handling by itself: it is sent ahead, and kept or deferred in a restore.
 pub(crate) const LARGE_FILE_BYTES: u64 = 4 << 20;
-/// From `asm-generic/fcntl.h`.
-const F_SETSIG: libc::c_int = 10;
 
 /// The type of a directory entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
@@ -211,14 +210,7 @@ fn describe_in(root: &Path, path: String, metadata: &Metadata) -> Stat {
 /// Whether any process has a file open for writing. The kernel denies a read lease while a writer exists, mappings
 /// included. Without lease support, files count as closed.
 pub(crate) fn has_writer(file: &File) -> bool {
-    // SAFETY: the descriptor is open, and these commands take an integer.
-    let fcntl = |command, argument: libc::c_int| unsafe { libc::fcntl(file.as_raw_fd(), command, argument) };
-    // A writer that arrives during the lease signals us. The default, SIGIO, would kill the daemon; SIGURG is ignored.
-    if fcntl(F_SETSIG, libc::SIGURG) != 0 || fcntl(libc::F_SETLEASE, libc::F_RDLCK) != 0 {
-        return io::Error::last_os_error().kind() == io::ErrorKind::WouldBlock;
-    }
-    fcntl(libc::F_SETLEASE, libc::F_UNLCK);
-    false
+    check_no_writer(file).is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock)
 }
 
 /// The placeholder that an open file of a run's checkpoint directory is, if any.

@@ -5,15 +5,22 @@
 
 #[doc(hidden)]
 pub mod capture;
+#[doc(hidden)]
+pub mod early;
+#[doc(hidden)]
+pub mod fill;
 
 use std::collections::BTreeSet;
+use std::path::Path;
 
 use bytes::Bytes;
 use holdfast_base::share::Share;
 use holdfast_base::tree::cost::Cost;
 use holdfast_proto::checkpoint::{Chunk, Shard};
 use holdfast_proto::frame;
+use holdfast_proto::id::{LeaseId, NodeId};
 
+use self::fill::{Fill, Origin, Placeholder};
 use crate::bundle::{Writer, read_with_retries};
 use crate::error::{Error, Result};
 use crate::fetch::Fetcher;
@@ -230,6 +237,8 @@ pub struct Written {
     pub(crate) chunks: BTreeSet<Chunk>,
     /// The chunks of its list.
     pub(crate) rows: Vec<Chunk>,
+    /// The nodes that have the chunks which the local store lacks, if it lacks any.
+    pub(crate) lenders: Option<Vec<NodeId>>,
     _pin: Pin,
 }
 
@@ -283,7 +292,9 @@ impl Writer {
             bytes,
             holders: vec![self.context.node],
         };
+        let is_local = self.borrowed.is_empty() || chunks.iter().all(|chunk| self.store.pin_present(&self.pin, *chunk));
         Ok(Written {
+            lenders: (!is_local).then_some(self.lenders),
             shard,
             chunks,
             rows,
@@ -318,6 +329,25 @@ impl Snapshot {
     #[doc(hidden)]
     pub fn admit_copy(&mut self) -> std::io::Result<()> {
         Ok(self.memory.move_to(&holdfast_base::share::COPY_MEMORY)?)
+    }
+
+    /// Begins to fill the placeholders that a restore of this snapshot of `volume` has created. Blocks.
+    #[doc(hidden)]
+    pub fn fill(
+        &self,
+        volume: LeaseId,
+        directory: &Path,
+        placeholders: Vec<Placeholder>,
+        memory: Share,
+    ) -> std::io::Result<()> {
+        let origin = Origin {
+            tenant: self.fetcher.tenant.clone(),
+            volume,
+            lease: self.fetcher.lease(),
+            root: self.shard.root,
+        };
+        self.fetcher.unlist();
+        Fill::create(&self.fetcher.context, directory, origin, placeholders, memory)
     }
 
     /// Marks the transfer as complete. Otherwise it is listed as cancelled.

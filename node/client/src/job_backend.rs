@@ -122,6 +122,16 @@ pub trait Jobs: Send + Sync + 'static {
         Box::pin(std::future::ready(None))
     }
 
+    /// Returns how far a node has come with a volume's files, while it fetches them.
+    #[doc(hidden)]
+    fn fill(
+        self: Arc<Self>,
+        _node: NodeId,
+        _volume: LeaseId,
+    ) -> BoxFuture<'static, Option<crate::wire::workspace::FillView>> {
+        Box::pin(std::future::ready(None))
+    }
+
     /// Creates the directory of a new shared root.
     #[doc(hidden)]
     fn create_shared_root(self: Arc<Self>, _root: SharedRoot, _may_be_local: bool) -> JobFuture<()> {

@@ -129,7 +129,7 @@ pub(crate) const IMAGE_LINK: &str = "image";
 /// In a run: a symlink to its cache, which pins the cache against eviction.
 pub(crate) const CACHE_LINK: &str = "cache";
 /// In a run: symlinks that protect its volumes' directories from eviction.
-pub(crate) const MOUNTS_DIR: &str = "mounts";
+pub(crate) const MOUNTS_DIR: &str = holdfast_executor::supervisor::placeholders::table::MOUNTS_DIR;
 /// In a run: its `/tmp`.
 pub(crate) const TMP_DIR: &str = "tmp";
 /// In a run: the read-only `/holdfast` of its container.

@@ -313,7 +313,7 @@ pub(crate) fn output_paths(context: &JobContext, run: RunKey, output: &str) -> i
         let stop: &mut Visit<'_> = &mut |_, _| Err(io::ErrorKind::Interrupted.into());
         let walked = view
             .locate(run, path)
-            .and_then(|(root, rest)| root.walk(&rest, "".as_ref(), stop));
+            .and_then(|(root, rest)| root.without_fetching().walk(&rest, "".as_ref(), stop));
         !walked.is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
     };
     // A dangling symlink is saved as a symlink.
@@ -391,6 +391,7 @@ pub(crate) fn walk<'a>(
     let names: Vec<PathBuf> = mounts.iter().map(|mount| named(mount)).collect();
     for (index, mount) in mounts.iter().enumerate() {
         let (root, rest) = view.locate(run, mount)?;
+        let root = root.without_fetching();
         // Parents sort first, so whatever is mounted on this tree comes later.
         let is_covered = |entry: &Entry| names[index + 1..].iter().any(|name| entry.path.starts_with(name));
         let walked = root.walk(&rest, &names[index], &mut |entry, file| {

@@ -14,6 +14,7 @@ use holdfast_client::job_backend::{
 };
 use holdfast_client::wire::job::{Frame, UploadStatus};
 use holdfast_client::wire::storage::{NodeFiles, NodeStorage};
+use holdfast_client::wire::workspace::FillView;
 use holdfast_executor::assignment::RunKey;
 use holdfast_executor::core::PrepareRequest;
 use holdfast_proto::checkpoint::Shard;
@@ -71,6 +72,7 @@ impl Jobs {
             ));
         }
         scratch::open(&context)?;
+        volume::fill::resume(&context)?;
         let context = server.0.get_or_init(|| Arc::new(context)).clone();
         if let Err(error) = crate::api_socket::serve(&context) {
             tracing::warn!(%error, "sandboxes cannot reach the API on a loopback address");
@@ -83,6 +85,8 @@ impl Jobs {
         for (name, task) in [
             ("scratch-watch", scratch::watch as fn(&_)),
             ("device-reset", fpga::sweep),
+            ("fill-watch", volume::fill::watch),
+            ("volume-standby", volume::standby::keep),
             ("registry-watch", crate::registry_watch::watch),
         ] {
             let context = Arc::downgrade(&context);
@@ -232,7 +236,9 @@ impl Jobs {
                 // Like a reboot, this restarts the workload without a retry. A node that lacks the mount then gives it up.
                 if matches!(exit, Exit::Code(1..) | Exit::Signal(_))
                     && context
-                        .blocking(Work::Own, move |context| mount_check::is_to_blame(context, run))
+                        .blocking(Work::Own, move |context| {
+                            volume::fill::has_starved(&context.directory(run)) || mount_check::is_to_blame(context, run)
+                        })
                         .await
                 {
                     *exit = Exit::Vanished;
@@ -308,6 +314,16 @@ impl job_backend::Jobs for Jobs {
             }
             let response = voter::call(&self.context, node, 0, &Request::DiskFiller).await;
             response.ok()?.as_str().map(crate::context::printable)
+        })
+    }
+
+    fn fill(self: Arc<Self>, node: NodeId, volume: LeaseId) -> BoxFuture<'static, Option<FillView>> {
+        Box::pin(async move {
+            if node == self.context.node {
+                return voter::fill_view(volume);
+            }
+            let response = voter::call(&self.context, node, 0, &Request::Fill(volume)).await;
+            serde_json::from_value(response.ok()?).ok()?
         })
     }
 

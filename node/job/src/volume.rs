@@ -4,9 +4,12 @@
 //! copy restored into its own.
 
 mod capture;
+pub(crate) mod fill;
 mod index;
 mod owners;
 mod restore;
+mod reuse;
+pub(crate) mod standby;
 
 use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder, File};
@@ -16,23 +19,26 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, Weak};
 
 use futures_util::future::BoxFuture;
+use holdfast_base::tree::cost::Cost;
 use holdfast_checkpoint::Error;
 use holdfast_checkpoint::bundle::Writer;
-use holdfast_checkpoint::snapshot::{Snapshot, cost_of};
+use holdfast_checkpoint::snapshot::{Snapshot, early};
 use holdfast_checkpoint::volume::{Capture, Captured, Directories, VOLUMES_DIR};
 use holdfast_executor::assignment::RunKey;
 use holdfast_executor::supervisor::record;
 use holdfast_executor::supervisor::setup::{SETUP_FILE, Setup};
 use holdfast_executor::{enter, procfs};
-use holdfast_proto::id::TenantId;
+use holdfast_proto::id::{LeaseId, TenantId};
 use holdfast_storage::machine::volume::VolumeRef;
 
+use self::capture::{EARLY_FILE, WorkingCopy};
 use self::owners::Owners;
+use self::restore::Step;
 use crate::admission::Work;
 use crate::context::{JobContext, size};
 use crate::handling::Handling;
 use crate::preparation::Preparation;
-use crate::scratch::volumes::OWNERS_FILE;
+use crate::scratch::volumes::{OWNERS_FILE, volume_of};
 use crate::{lock, scratch};
 
 /// A snapshot's top-level directories, in order, with their initial modes. The overlay's work directories lie beside
@@ -40,6 +46,8 @@ use crate::{lock, scratch};
 const TOP_DIRS: [(&str, u32); 3] = [("layer/upper", 0o755), ("tmp", 0o1777), ("work", 0o755)];
 /// Holds the boot ID until the restored files are fsynced, so that a reboot before then invalidates them.
 const VOLATILE_FILE: &str = "volatile";
+/// Less data is written before the start: that is as fast as creating placeholders for it.
+const DEFERRED_BYTES_MIN: u64 = 16 << 20;
 
 /// A lock for each read-only copy that a run is restoring or waiting for.
 static RESTORING: Mutex<BTreeMap<PathBuf, Arc<Mutex<()>>>> = Mutex::new(BTreeMap::new());
@@ -53,9 +61,15 @@ fn owners_of(directory: &Path) -> io::Result<Owners> {
 
 /// Whether a restore completed and no reboot has invalidated it. An IO error counts as intact, so that it never causes
 /// a discard.
-fn is_intact(directory: &Path) -> bool {
+fn is_complete(directory: &Path) -> bool {
     directory.join(OWNERS_FILE).try_exists().unwrap_or(true)
         && !fs::read(directory.join(VOLATILE_FILE)).is_ok_and(|boot| boot != procfs::boot_id().as_bytes())
+}
+
+/// Whether it is complete, and its placeholders can still be told from its files.
+fn is_intact(context: &JobContext, directory: &Path) -> bool {
+    let is_damaged = |error: io::Error| error.kind() == io::ErrorKind::InvalidData;
+    is_complete(directory) && !context.engine.fill_of(directory).is_err_and(is_damaged)
 }
 
 impl Directories for Local {
@@ -74,7 +88,7 @@ impl Directories for Local {
     }
 
     fn is_intact(&self, directory: &Path) -> bool {
-        is_intact(directory)
+        self.0.upgrade().is_none_or(|context| is_intact(&context, directory))
     }
 
     fn has_owners(&self, directory: &Path, tenant: &TenantId) -> bool {
@@ -83,7 +97,7 @@ impl Directories for Local {
             .is_some_and(|context| owners_of(directory).ok() == Some(Owners::of(&context, tenant)))
     }
 
-    fn capture(&self, capture: &Capture, writer: Writer) -> Result<Captured, Error> {
+    fn capture(&self, capture: &Capture, mut writer: Writer) -> Result<Captured, Error> {
         let run = || {
             let volatile = capture.directory.join(VOLATILE_FILE);
             if volatile.exists() {
@@ -97,7 +111,12 @@ impl Directories for Local {
                 Handling::begin(&context, capture.run.lease),
             );
             scratch::storage::invalidate_size(&capture.directory);
-            capture::run(capture, &run, owners_of(&capture.directory)?, writer)
+            let fill = context.engine.fill_of(&capture.directory)?;
+            if let Some(fill) = &fill {
+                context.runtime.block_on(fill.lend_to(&mut writer)).map_err(into_io)?;
+            }
+            let source = WorkingCopy::new(&capture.directory, owners_of(&capture.directory)?, fill.as_deref());
+            capture::run(capture, &run, &source, writer)
         };
         run().map_err(Error::Read)
     }
@@ -125,14 +144,12 @@ impl Directories for Local {
             let unstored = shard
                 .filter(|shard| !shard.holders.contains(&context.node))
                 .map_or(0, |shard| shard.bytes);
-            replace(
-                &Preparation::new(context, &tenant, run, 0),
-                &directory,
-                snapshot,
-                unstored,
-            )
-            .map_err(Error::Read)?;
-            scratch::volumes::set_stored(&directory, if unstored > 0 { 0 } else { scratch::usage(&directory) });
+            let (preparation, volume) = (Preparation::new(context, &tenant, run, 0), volume_of(&directory));
+            replace(&preparation, &directory, volume.zip(snapshot), unstored).map_err(Error::Read)?;
+            // The start does not wait for the measurement.
+            context.runtime.spawn_blocking(move || {
+                scratch::volumes::set_stored(&directory, if unstored > 0 { 0 } else { scratch::usage(&directory) });
+            });
             Ok(())
         };
         Box::pin(async move {
@@ -145,54 +162,96 @@ impl Directories for Local {
     }
 }
 
-fn replace(
-    preparation: &Preparation<'_>,
-    directory: &Path,
-    snapshot: Option<Arc<Snapshot>>,
-    extra_bytes: u64,
-) -> io::Result<()> {
-    let context = preparation.context;
-    scratch::discard(context, directory);
+/// A volume, and the snapshot of it that a restore reads. An empty volume has none.
+pub(crate) type Source = Option<(LeaseId, Arc<Snapshot>)>;
+
+/// Creates a directory that a reboot invalidates, unless a standby copy has been moved there.
+fn create_directory(context: &JobContext, directory: &Path) -> io::Result<()> {
     // Only the daemon may reach a tenant's set-user-ID programs.
-    DirBuilder::new().mode(0o700).create(directory)?;
+    DirBuilder::new().mode(0o700).recursive(true).create(directory)?;
     fs::write(directory.join(VOLATILE_FILE), procfs::boot_id())?;
     // Without this fsync, a crash could bring back the stale directory, which the replicated state would treat as the
     // newest copy.
     [directory, &context.runs.join(VOLUMES_DIR)]
         .iter()
-        .try_for_each(|path| File::open(path)?.sync_all())?;
-    extract_snapshot(preparation, directory, snapshot, extra_bytes)?;
-    record::write_atomic(directory, OWNERS_FILE, &Owners::of(context, preparation.tenant))
+        .try_for_each(|path| File::open(path)?.sync_all())
 }
 
-/// Writes a snapshot into a directory that has none of its entries, if the disk has room for `extra_bytes` too. Blocks.
-pub(crate) fn extract_snapshot(
+fn replace(preparation: &Preparation<'_>, directory: &Path, source: Source, extra_bytes: u64) -> io::Result<()> {
+    let (context, tenant) = (preparation.context, preparation.tenant);
+    let owners = Owners::of(context, tenant);
+    scratch::discard(context, directory);
+    let reused =
+        (source.as_ref()).filter(|(volume, snapshot)| standby::take(context, tenant, *volume, snapshot, directory));
+    create_directory(context, directory)?;
+    let kept = reused.map_or(Ok(Vec::new()), |(_, snapshot)| {
+        reuse::prune(directory, tenant, owners, &snapshot.rows)
+    })?;
+    if let Some((_, snapshot)) = &source {
+        fs::write(directory.join(EARLY_FILE), early::of(&snapshot.rows))?;
+    }
+    extract(preparation, directory, source, &kept, extra_bytes, true)?;
+    record::write_atomic(directory, OWNERS_FILE, &owners)
+}
+
+/// Writes a private copy of a snapshot into a run's directory. It is never saved, so it needs no space for a replica. Blocks.
+pub(crate) fn private_copy(
+    preparation: &Preparation<'_>,
+    run: &Path,
+    source: Source,
+    may_defer: bool,
+) -> io::Result<()> {
+    extract(preparation, run, source, &[], 0, may_defer)
+}
+
+/// Reports a restore that takes a while, and fails if it must stop.
+fn report_progress(preparation: &Preparation<'_>, done_bytes: u64, bytes: u64) -> io::Result<()> {
+    let context = preparation.context;
+    if context.clock.boot_ms() > preparation.began_ms + 1_000 {
+        preparation.progress(|| format!("Restoring files: {} of {}", size(done_bytes), size(bytes)));
+    }
+    // A restore that makes progress has no time limit.
+    Preparation::new(context, preparation.tenant, preparation.run, 0).check(0)
+}
+
+/// Creates the entries of a snapshot that are not `kept`, if the disk has room for `extra_bytes` too.
+fn extract(
     preparation: &Preparation<'_>,
     directory: &Path,
-    snapshot: Option<Arc<Snapshot>>,
+    source: Source,
+    kept: &[bool],
     extra_bytes: u64,
+    may_defer: bool,
 ) -> io::Result<()> {
     let (context, tenant) = (preparation.context, preparation.tenant);
-    let (rows, owners) = (
-        snapshot.as_ref().map_or(&[][..], |snapshot| &snapshot.rows),
-        Owners::of(context, tenant),
-    );
-    let cost = cost_of(rows);
-    let (bytes, needed) = (
-        cost.data_bytes,
-        scratch::Disk::of(context).needed_for(cost) + extra_bytes,
-    );
+    let (owners, mut cost, mut extents) = (Owners::of(context, tenant), Cost::default(), 0);
+    let rows = source.as_ref().map_or(&[][..], |(_, snapshot)| &snapshot.rows);
+    for (row, _) in rows
+        .iter()
+        .zip(restore::plan(rows, kept, false))
+        .filter(|(_, step)| *step != Step::Keep)
+    {
+        row.count(
+            &mut cost,
+            row.extents().iter().map(|(_, chunk)| u64::from(chunk.bytes)).sum(),
+        );
+        extents += row.extents().len() as u64;
+    }
+    let needed = scratch::Disk::of(context).needed_for(cost) + extra_bytes;
     scratch::ensure_store_space(context, tenant, needed)
         .map_err(|error| io::Error::other(format!("its files need {}, and {error}", size(needed))))?;
-    if let Some(snapshot) = &snapshot {
-        let progress = |done: u64| {
-            if context.clock.boot_ms() > preparation.began_ms + 1_000 {
-                preparation.progress(|| format!("Restoring files: {} of {}", size(done), size(bytes)));
-            }
-            // A restore that makes progress has no time limit.
-            Preparation::new(context, tenant, preparation.run, 0).check(0)
-        };
-        restore::run(&context.runtime, snapshot, directory, owners, &progress)?;
+    if let Some((volume, snapshot)) = &source {
+        let defers =
+            may_defer && cost.data_bytes >= DEFERRED_BYTES_MIN && fill::is_supported(preparation, *volume, directory);
+        let memory = defers
+            .then(|| holdfast_checkpoint::snapshot::fill::admit(tenant, cost.entries, extents))
+            .flatten();
+        let progress = |done| report_progress(preparation, done, cost.data_bytes);
+        let steps = restore::plan(rows, kept, memory.is_some());
+        let placeholders = restore::run(&context.runtime, snapshot, directory, owners, steps, &progress)?;
+        if let Some(memory) = memory.filter(|_| !placeholders.is_empty()) {
+            snapshot.fill(*volume, directory, placeholders, memory)?;
+        }
         if preparation.has_reported() {
             context.report(preparation.run, "");
         }
@@ -201,15 +260,12 @@ pub(crate) fn extract_snapshot(
 }
 
 /// Opens a snapshot that a run reads. Blocks.
-pub(crate) fn open(
-    preparation: &Preparation<'_>,
-    volume: VolumeRef<'_>,
-    snapshot: Option<u64>,
-) -> io::Result<Option<Arc<Snapshot>>> {
+pub(crate) fn open(preparation: &Preparation<'_>, volume: VolumeRef<'_>, snapshot: Option<u64>) -> io::Result<Source> {
     let context = preparation.context;
     context
         .runtime
         .block_on(context.volumes().read(preparation.run.lease, volume, snapshot))
+        .map(|snapshot| Some(volume.id()).zip(snapshot))
         .map_err(into_io)
 }
 
@@ -227,7 +283,7 @@ pub(crate) fn shared_copy(
     let copy_lock = restoring.entry(directory.clone()).or_default().clone();
     drop(restoring);
     let _guard = lock(&copy_lock);
-    if !is_intact(&directory) {
+    if !is_intact(preparation.context, &directory) {
         replace(preparation, &directory, open(preparation, volume, snapshot)?, 0)?;
     }
     Ok(directory)

@@ -10,8 +10,10 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::{StreamExt, stream};
 use holdfast_base::share::Party;
+use holdfast_checkpoint::snapshot::fill;
 use holdfast_client::job_backend::JobError;
 use holdfast_client::wire::storage::NodeFiles;
+use holdfast_client::wire::workspace::FillView;
 use holdfast_net::{Class, Refusal, Service};
 use holdfast_proto::customer::member::split_secret;
 use holdfast_proto::frame;
@@ -25,7 +27,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::admission::Work;
-use crate::context::JobContext;
+use crate::context::{JobContext, printable};
 use crate::download_cache::{self, Key};
 use crate::registry::{self, Registry};
 use crate::scratch::storage;
@@ -81,6 +83,8 @@ pub(crate) enum Request {
     Logs(logs::Message),
     /// Returns a description of the tenant that fills the node's disk, if one does.
     DiskFiller,
+    /// Returns the `FillView` of a volume whose files the node is fetching.
+    Fill(LeaseId),
     /// Creates the directory of a new shared root, which with `true` may be on a local disk.
     CreateRoot(SharedRoot, bool),
 }
@@ -188,6 +192,7 @@ fn handle(context: &JobContext, from: NodeId, index: u64, request: Request) -> R
         Request::Logs(message) => {
             logs::respond(context, &state, from, message).map_err(|error| JobError::Invalid(error.to_string()))
         }
+        Request::Fill(volume) => Ok(json!(fill_view(volume))),
         Request::DiskFiller => Ok(json!(crate::scratch::filler::describe())),
         Request::Storage(tenant) => Ok(json!(storage::tenant_usage(context, &tenant, true))),
         Request::Delete(tenant, files, lease) if state.may_vote(from) => {
@@ -200,6 +205,19 @@ fn handle(context: &JobContext, from: NodeId, index: u64, request: Request) -> R
             "a worker may not change another node's files".to_owned(),
         )),
     }
+}
+
+/// How far this node has come with a volume's files, in the copy that has most left.
+pub(crate) fn fill_view(volume: LeaseId) -> Option<FillView> {
+    let own = fill::all().into_iter().filter(|fill| fill.origin().volume == volume);
+    let slowest = own
+        .filter_map(|fill| fill.progress())
+        .max_by_key(|each| each.total_bytes - each.done_bytes)?;
+    Some(FillView::new(
+        slowest.done_bytes,
+        slowest.total_bytes,
+        slowest.error.as_deref().map(printable),
+    ))
 }
 
 fn open_for_lease(context: &JobContext, state: &State, from: NodeId, lease: LeaseId) -> Result<Values, JobError> {

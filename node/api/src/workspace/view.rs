@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use holdfast_base::gpus::percent;
 use holdfast_client::wire::lease::{LeaseOrder, LeaseView};
 use holdfast_client::wire::options::LeaseRequest;
-use holdfast_client::wire::workspace::{RestartView, RollbackView, SnapshotView, VolumeState, VolumeView};
+use holdfast_client::wire::workspace::{FillView, RestartView, RollbackView, SnapshotView, VolumeState, VolumeView};
 use holdfast_proto::checkpoint::ShardedCheckpoint;
 use holdfast_proto::fields::Entity;
 use holdfast_proto::id::{LeaseId, Name, TenantId};
@@ -24,6 +24,9 @@ use crate::read::Reading;
 use crate::stop_reason::{past_cause, stopped_because};
 use crate::volume::{Defaults, age, node_name, unsaved};
 use crate::{Api, archive, body, lease, link};
+
+/// A node that does not respond delays a view by no more than this.
+const FILL_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(1);
 
 /// Data that takes a pass over the whole state, and is therefore gathered once per list.
 struct Usage<'a> {
@@ -59,7 +62,7 @@ pub(super) fn all(api: &Api, caller: &Caller, reading: &Reading, kind: VolumeKin
         .collect()
 }
 
-/// Builds one view. Unlike [`all`], also searches the archive for a workspace's last lease.
+/// Builds one view. Unlike [`all`], also searches the archive for a workspace's last lease, and asks a node for its progress.
 pub(super) async fn one(api: &Api, caller: &Caller, reading: &Reading, volume: VolumeRef<'_>) -> VolumeView {
     let usage = Usage::of(&reading.state, &|tenant| *tenant == volume.name.tenant);
     let mut view = build(api, caller, reading, &usage, volume);
@@ -76,7 +79,22 @@ pub(super) async fn one(api: &Api, caller: &Caller, reading: &Reading, volume: V
             .or(cause)
             .or_else(|| stopped_because(&reading.state, lease));
     }
+    view.fill = fill(api, &reading.state, volume, &view.readers).await;
+    let stalled = view.fill.as_ref().and_then(|fill| fill.error.as_ref());
+    view.warnings
+        .extend(stalled.map(|error| format!("its remaining files cannot be fetched now: {error}")));
     view
+}
+
+/// Asks the node of the volume's writer, or else that of its newest reader.
+async fn fill(api: &Api, state: &State, volume: VolumeRef<'_>, readers: &[LeaseId]) -> Option<FillView> {
+    let lease = state.writer_of(volume).or_else(|| Some(state.leases.get(readers.last()?)?))?;
+    let node = lease
+        .nodes()
+        .next()
+        .filter(|node| state.status_of(*node) == NodeStatus::Ready)?;
+    let asked = api.jobs().ok()?.clone().fill(node, volume.id());
+    tokio::time::timeout(FILL_TIMEOUT, asked).await.ok()?
 }
 
 fn build(api: &Api, caller: &Caller, reading: &Reading, usage: &Usage<'_>, volume: VolumeRef<'_>) -> VolumeView {
@@ -104,6 +122,7 @@ fn build(api: &Api, caller: &Caller, reading: &Reading, usage: &Usage<'_>, volum
         root: record.on_root.as_ref().map(|shared| shared.root.clone()),
         home: record.on_root.as_ref().is_some_and(|shared| shared.home),
         restart: restart(state, volume),
+        fill: None,
         node_lost: status.dirty.is_some() && state.unsaved_node(volume).is_none(),
         owner: ownership.owner.map(str::to_owned),
         shared: ownership.is_shared,

@@ -6,13 +6,30 @@ use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::ffi::OsStringExt;
 use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
 
 use rustix::fs::{self, FileType, Mode, OFlags};
 use rustix::io::Errno;
 
 use super::{Dir, Kind, normal, with_path};
 
+/// Waits for a file's data if it is a placeholder. The daemon sets it, because its own opens are not intercepted.
+pub static FETCH: OnceLock<fn(&File) -> io::Result<()>> = OnceLock::new();
+
+/// Makes an open file safe to read. A [`Dir`] does so for each file that it opens.
+pub fn fetch(file: &File) -> io::Result<()> {
+    FETCH.get().map_or(Ok(()), |fetch| fetch(file))
+}
+
 impl Dir {
+    /// For a walk that may not read every file. Call [`fetch`] before reading one.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn without_fetching(mut self) -> Self {
+        self.fetches = false;
+        self
+    }
+
     /// Whether anything is at a path below this directory.
     pub fn has(&self, path: &Path) -> bool {
         let (parent, name) = (self.descend(path.parent().unwrap_or(path)), path.file_name());
@@ -28,7 +45,7 @@ impl Dir {
     /// Opens a regular file below this directory.
     pub fn read(&self, path: &Path) -> io::Result<File> {
         // Opening a device or a FIFO has side effects, so check the type on an `O_PATH` descriptor first.
-        Self::reopen(&self.handle(path)?)
+        self.reopen(&self.handle(path)?)
     }
 
     /// Returns an `O_PATH` descriptor of any entry below this directory.
@@ -43,7 +60,7 @@ impl Dir {
 
     /// As [`Self::read`] in the root of an image, whose symlinks the kernel resolves as if this directory were `/`.
     pub fn read_through_links(&self, path: &Path) -> io::Result<File> {
-        Self::reopen(&self.open_in_root(path)?)
+        self.reopen(&self.open_in_root(path)?)
     }
 
     /// Returns an absolute path in the root of an image, with the symlinks of its existing part resolved.
@@ -65,11 +82,12 @@ impl Dir {
         Ok(fs::openat2(&self.fd, path, flags, Mode::empty(), inside)?)
     }
 
-    fn reopen(handle: &OwnedFd) -> io::Result<File> {
+    fn reopen(&self, handle: &OwnedFd) -> io::Result<File> {
         if FileType::from_raw_mode(fs::fstat(handle)?.st_mode) != FileType::RegularFile {
             return Err(io::Error::other("not a regular file"));
         }
-        File::open(format!("/proc/self/fd/{}", std::os::fd::AsRawFd::as_raw_fd(handle)))
+        let file = File::open(format!("/proc/self/fd/{}", std::os::fd::AsRawFd::as_raw_fd(handle)))?;
+        self.fetches.then(|| fetch(&file)).transpose().map(|_| file)
     }
 
     /// Deletes a file below this directory.
@@ -106,9 +124,10 @@ impl Dir {
         })
     }
 
-    /// Calls `change` with this directory and with each directory and regular file below it.
+    /// Calls `change` with this directory and with each directory and regular file below it, which it must not read.
     pub fn for_each(&self, change: &dyn Fn(BorrowedFd<'_>) -> io::Result<()>) -> io::Result<()> {
-        self.walk("".as_ref(), "".as_ref(), &mut |entry, file| match (file, entry.kind) {
+        let root = self.descend("".as_ref())?.without_fetching();
+        root.walk("".as_ref(), "".as_ref(), &mut |entry, file| match (file, entry.kind) {
             (Some(file), _) => change(file.as_fd()),
             (None, Kind::Directory) => change(self.descend(&entry.path)?.fd.as_fd()),
             _ => Ok(()),

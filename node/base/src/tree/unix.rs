@@ -27,6 +27,8 @@ pub struct Dir {
     /// The owner of entries created below it.
     owner: Option<u32>,
     meter: Option<Arc<Meter>>,
+    /// Opening a placeholder waits for its data.
+    pub(super) fetches: bool,
 }
 
 /// Counts what is done below a [`Dir`] for a tenant.
@@ -74,6 +76,7 @@ impl Dir {
             fd: fd.map_err(io::Error::from).map_err(with_path(path))?,
             owner,
             meter: None,
+            fetches: true,
         })
     }
 
@@ -104,6 +107,7 @@ impl Dir {
                 fd,
                 owner: self.owner,
                 meter: self.meter.clone(),
+                fetches: self.fetches,
             }),
             Err(Errno::NOTDIR | Errno::LOOP) => Err(not_a_directory(name)),
             Err(errno) => Err(errno.into()),

@@ -1,20 +1,24 @@
 //! The engine's operations on the snapshots of volumes.
 
 use std::collections::BTreeSet;
+use std::path::Path;
 use std::sync::Arc;
 
 use bytes::BytesMut;
+use futures_util::future::join_all;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use holdfast_base::share::{LIST_MEMORY, Party};
 use holdfast_proto::checkpoint::Shard;
-use holdfast_proto::id::{LeaseId, TenantId};
+use holdfast_proto::id::{LeaseId, NodeId, TenantId};
 
 use super::Engine;
 use crate::error::{Error, Result};
 use crate::fetch::{Fetcher, READ_CONCURRENCY};
 use crate::replicate;
+use crate::snapshot::fill::Fill;
 use crate::snapshot::{ROWS, Snapshot, Written, decode, read_batches, row_bytes, validate};
 use crate::store::total;
+use crate::wire::Request;
 
 /// Decoded rows take up to this many times their stored size.
 const DECODED_GROWTH: u64 = 2;
@@ -66,6 +70,39 @@ impl Engine {
             shard,
             memory,
         }))
+    }
+
+    /// Returns the fill of a restored directory that has placeholders, and resumes it after a restart. Blocks.
+    #[doc(hidden)]
+    pub fn fill_of(&self, directory: &Path) -> std::io::Result<Option<Arc<Fill>>> {
+        Fill::open(&self.context, directory, None)
+    }
+
+    /// Has the nodes that lent chunks to a snapshot store it. They fetch the rest from this node.
+    pub(crate) async fn replicate_to_lenders(
+        &self,
+        lease: LeaseId,
+        tenant: &TenantId,
+        shard: &Shard,
+        lenders: &[NodeId],
+    ) -> Result<Shard> {
+        let hold = |node: &NodeId| {
+            let (tenant, shard) = (tenant.clone(), shard.clone());
+            self.context.call(*node, Request::Hold { lease, tenant, shard })
+        };
+        let (mut holders, mut failure) = (Vec::new(), Error::Alone);
+        for (node, result) in lenders.iter().zip(join_all(lenders.iter().map(hold)).await) {
+            match result {
+                Ok(_) => holders.push(*node),
+                Err(error) => failure = error,
+            }
+        }
+        (!holders.is_empty())
+            .then(|| Shard {
+                holders,
+                ..shard.clone()
+            })
+            .ok_or(failure)
     }
 
     /// Copies a snapshot into the local store, which keeps it for ten minutes, so that another can be built on it.

@@ -16,12 +16,13 @@ use std::path::Path;
 
 use holdfast_base::share::LIST_MEMORY;
 use holdfast_executor::supervisor::pause::{PAUSE_MS_MAX, Pause};
-use rustix::fs::{self, FileType};
+use rustix::fs::{self, FileType, Mode, OFlags};
 
 use self::file::{Change, Reader};
 use self::index::{Body, Read};
 pub use self::index::{Index, Record};
 pub use self::tree::Tree;
+use super::fill::Fill;
 use crate::bundle::Writer;
 use crate::error::Error;
 use crate::listing::path::{Cursor, at, display_path};
@@ -57,6 +58,11 @@ pub trait Source {
     /// Whether the caller reads this file itself. Its row then has no data.
     fn skips(&self, _entry: &Entry) -> bool {
         false
+    }
+
+    /// The tree's placeholders, if it has any.
+    fn fill(&self) -> Option<&Fill> {
+        None
     }
 
     /// Receives the size of the files that are stored so far. An error ends the capture.
@@ -167,7 +173,7 @@ impl<S: Source> Capturer<'_, S> {
     fn converge(&mut self, run: &Path, listing: &mut Listing) -> io::Result<()> {
         // The first listing has sampled nothing.
         if listing.later().next().is_some() {
-            listing.refresh(self.root)?;
+            self.refresh(listing)?;
         }
         let mut pauses = 0;
         for passes in 1.. {
@@ -184,9 +190,16 @@ impl<S: Source> Capturer<'_, S> {
                 self.reader.pause = Pause::begin(run).ok();
                 pauses += u32::from(self.reader.pause.is_some());
             }
-            listing.refresh(self.root)?;
+            self.refresh(listing)?;
         }
         Ok(())
+    }
+
+    fn refresh(&self, listing: &mut Listing) -> io::Result<()> {
+        match self.reader.source.fill() {
+            Some(fill) => fill.hold_still(|| listing.refresh(self.root)),
+            None => listing.refresh(self.root),
+        }
     }
 
     /// Makes one pass. A pause ends before the deferred files are read.
@@ -312,7 +325,11 @@ impl<S: Source> Capturer<'_, S> {
                 return Ok(None);
             };
             let attributes = self.reader.attributes(&file)?;
-            if is_file && let Some(file) = self.defer(file, entry, position)? {
+            if let Some(fill) = self.reader.source.fill().filter(|_| is_file)
+                && let Some(extents) = fill.extents_of(&file, &entry.stat, &self.reader.writer)?
+            {
+                (body.bytes, body.extents, is_valid) = (entry.stat.stamp.bytes, extents.into(), true);
+            } else if is_file && let Some(file) = self.defer(file, entry, position)? {
                 (body, is_valid) = self.read_file(&file, entry, is_recent)?;
             }
             body.attributes = attributes.into();
@@ -406,5 +423,12 @@ fn open(cursor: &mut Cursor<'_>, entry: &mut Entry) -> io::Result<Option<File>> 
     if (stat.kind, stat.stamp.inode) != (entry.stat.kind, entry.stat.stamp.inode) {
         return Ok(None);
     }
-    File::open(format!("/proc/self/fd/{}", handle.as_raw_fd())).map(Some)
+    // Access times show what the workload has read. Only root and a file's owner may leave them alone.
+    let (path, flags) = (
+        format!("/proc/self/fd/{}", handle.as_raw_fd()),
+        OFlags::RDONLY | OFlags::CLOEXEC,
+    );
+    let opened =
+        fs::open(&path, flags | OFlags::NOATIME, Mode::empty()).or_else(|_| fs::open(&path, flags, Mode::empty()));
+    Ok(Some(opened?.into()))
 }

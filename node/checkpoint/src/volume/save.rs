@@ -217,9 +217,12 @@ impl crate::engine::Engine {
         allow_single_replica: bool,
     ) -> Result<NewSnapshot> {
         let (id, tenant) = (volume.id(), &volume.name.tenant);
-        let shard = match self.replicate_bundle(Some(id), tenant, written.shard.clone()).await {
-            Err(_) if allow_single_replica => written.shard.clone(),
-            replicated => replicated?,
+        let shard = match &written.lenders {
+            Some(lenders) => self.replicate_to_lenders(id, tenant, &written.shard, lenders).await?,
+            None => match self.replicate_bundle(Some(id), tenant, written.shard.clone()).await {
+                Err(_) if allow_single_replica => written.shard.clone(),
+                replicated => replicated?,
+            },
         };
         let shared_bytes = match volume.head() {
             // An unreadable parent must neither block the save nor double the bill.

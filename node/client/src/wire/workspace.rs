@@ -281,6 +281,34 @@ pub struct VolumeView {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     #[schema(required = false)]
     pub home: bool,
+    /// How far its lease's node has come with its files, while it fetches them. Lists omit it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub fill: Option<FillView>,
+}
+
+/// The progress of files that are fetched in the background.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct FillView {
+    /// The data that is on the node, or no longer needed.
+    pub done_bytes: u64,
+    /// The data that the start did not wait for.
+    pub total_bytes: u64,
+    /// Why no data arrives at present.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub error: Option<String>,
+}
+
+impl FillView {
+    /// Creates it.
+    #[must_use]
+    pub fn new(done_bytes: u64, total_bytes: u64, error: Option<String>) -> Self {
+        Self {
+            done_bytes,
+            total_bytes,
+            error,
+        }
+    }
 }
 
 impl VolumeView {

@@ -127,13 +127,21 @@ export function Warnings({ of: { warnings, deleted_at_ms: at, lease, notice } }:
 }
 
 export function Notices({ workspace }: { workspace: View }): JSX.Element {
-  const { lease, stopped_because: stopped } = workspace;
+  const { lease, fill, stopped_because: stopped } = workspace;
   const { waits_because: waits, progress } = (isStarted(workspace) && lease) || {};
   return (
     <>
       <Warnings of={workspace} />
       {waits && <p class="callout warn">{t("Waiting: {reason}", { reason: withoutCommands(waits) })}</p>}
       {progress && <p class="callout busy">{t("Latest report: {progress}", { progress })}</p>}
+      {fill && (
+        <p class="callout busy">
+          {t("Fetching files: {done} of {total}. A file that you open comes first.", {
+            done: size(fill.done_bytes),
+            total: size(fill.total_bytes),
+          })}
+        </p>
+      )}
       {stopped && (
         <p class="muted">{t("Reason for the last stop: {reason}", { reason: word(withoutCommands(stopped)) })}</p>
       )}

@@ -13,6 +13,8 @@ export const workspaces = {
   "Cost since start": "本次运行费用",
   "Cost of last run": "上次运行费用",
   "Stops in": "距自动停止",
+  "Fetching files: {done} of {total}. A file that you open comes first.":
+    "正在获取文件：已完成 {done}，共 {total}。您打开的文件会优先获取。",
   "Files saved": "文件保存",
   "{time} ago": "{time}前",
   "Up to date": "已全部保存",

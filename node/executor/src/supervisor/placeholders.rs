@@ -1,7 +1,12 @@
 //! Blocks opens of a placeholder (a restored file whose data is still on another node) until the daemon has filled it.
 //!
 //! fanotify reports each open. The supervisor listens, because it outlives the daemon: without a listener the kernel would allow the
-//! open, and the workload would read zeros. The two talk through the files of [`Paths`].
+//! open, and the workload would read zeros. The two talk through the files of [`Paths`] about a checkpoint's few large files,
+//! and through a [`table`] about all files of a snapshot.
+
+mod mounted;
+mod probe;
+pub mod table;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::fd::{AsFd, BorrowedFd};
@@ -13,6 +18,8 @@ use nix::sys::fanotify::{
     EventFFlags, Fanotify, FanotifyEvent, FanotifyResponse, InitFlags, MarkFlags, MaskFlags, Response,
 };
 
+use self::mounted::Mounted;
+pub use self::probe::has_tables;
 use super::record;
 use crate::procfs;
 
@@ -105,17 +112,26 @@ pub(super) struct PlaceholderListener {
     run: PathBuf,
     /// The fanotify group. The guard inherits it, so that opens stay blocked if the supervisor dies.
     group: Option<Fanotify>,
+    has_checkpoint: bool,
+    /// The opens that wait for the checkpoint's placeholders.
     waiting: BTreeMap<u64, Vec<FanotifyEvent>>,
+    mounted: Mounted,
 }
 
 impl PlaceholderListener {
     pub(super) fn open(run: &Path) -> io::Result<Self> {
         let inodes = inodes(&run.join(DIR))?;
         let links = inodes.iter().map(|inode| Paths::new(run, *inode).link);
-        let group = (!inodes.is_empty()).then(|| listen(links)).transpose()?;
+        let mut mounted = Mounted::open(run)?;
+        let group = (!inodes.is_empty() || !mounted.is_empty())
+            .then(|| listen(links))
+            .transpose()?;
+        group.iter().try_for_each(|group| mounted.mark(group))?;
         Ok(Self {
             run: run.to_owned(),
             group,
+            has_checkpoint: !inodes.is_empty(),
+            mounted,
             waiting: BTreeMap::new(),
         })
     }
@@ -125,7 +141,8 @@ impl PlaceholderListener {
     }
 
     pub(super) fn next_ms(&self) -> Option<u64> {
-        (!self.waiting.is_empty()).then(|| super::clock::boot_ms() + POLL_MS)
+        let polled = (!self.waiting.is_empty()).then(|| super::clock::boot_ms() + POLL_MS);
+        polled.into_iter().chain(self.mounted.next_ms()).min()
     }
 
     /// Reads new open events and allows or denies those that can be decided. `report` gets the reason for each denial.
@@ -134,6 +151,9 @@ impl PlaceholderListener {
         let is_filled = |paths: &Paths| matches!(paths.description.try_exists(), Ok(false));
         // One batch per call, so that a flood of opens cannot delay a deadline.
         for event in group.read_events().unwrap_or_default() {
+            let Some(event) = self.mounted.take(group, event) else {
+                continue;
+            };
             let daemon = record::read(&self.run.join(DIR), DAEMON_FILE).ok().flatten();
             match event.fd().and_then(|fd| rustix::fs::fstat(fd).ok()) {
                 Some(_) if daemon.is_some() && daemon == identify(event.pid()) => respond(group, &event, true),
@@ -149,17 +169,19 @@ impl PlaceholderListener {
                 None => respond(group, &event, false),
             }
         }
+        self.mounted.serve(group);
+        // Each mark keeps an inode in the kernel's memory.
+        if !self.has_checkpoint && self.mounted.complete() {
+            let _ = group.mark(MarkFlags::FAN_MARK_FLUSH, MaskFlags::empty(), AT_FDCWD, Some("/"));
+        }
         self.waiting.retain(|inode, events| {
             let paths = Paths::new(&self.run, *inode);
             // In this order: the daemon removes the request last.
             let (is_requested, is_filled) = (paths.request.exists(), is_filled(&paths));
-            match events[0].fd() {
-                // Later opens cost nothing.
-                Some(fd) if is_filled => {
-                    _ = group.mark(MarkFlags::FAN_MARK_REMOVE, MaskFlags::FAN_OPEN_PERM, fd, None::<&Path>)
-                }
-                _ if is_requested => return true,
-                _ => report(&fs::read_to_string(&paths.error).unwrap_or_default()),
+            match is_filled {
+                true => unmark(group, &events[0]),
+                false if is_requested => return true,
+                false => report(&fs::read_to_string(&paths.error).unwrap_or_default()),
             }
             events.iter().for_each(|event| respond(group, event, is_filled));
             false
@@ -168,7 +190,8 @@ impl PlaceholderListener {
 }
 
 impl Drop for PlaceholderListener {
-    /// Denies pending opens. Closing the group would allow those of processes outside the workload.
+    /// Denies pending opens of the checkpoint. Closing the group would allow those of processes outside the workload.
+    /// Another run that reads the same volume has a group of its own, which still holds its opens.
     fn drop(&mut self) {
         if let Some(group) = &self.group {
             self.waiting
@@ -177,6 +200,13 @@ impl Drop for PlaceholderListener {
                 .for_each(|event| respond(group, event, false));
         }
     }
+}
+
+/// Makes later opens of the event's file cost nothing.
+fn unmark(group: &Fanotify, event: &FanotifyEvent) {
+    let (flags, mask) = (MarkFlags::FAN_MARK_REMOVE, MaskFlags::FAN_OPEN_PERM);
+    // It fails if another event has removed the mark.
+    let _ = event.fd().map(|fd| group.mark(flags, mask, fd, None::<&Path>));
 }
 
 fn respond(group: &Fanotify, event: &FanotifyEvent, allow: bool) {

@@ -82,7 +82,10 @@ struct RunFiles {
 impl RunFiles {
     /// Opens a regular file. In a container, no symlink leads out of its image or mount.
     fn open(&self, path: &Path) -> Option<File> {
-        let on_host = |path: &Path| path.is_file().then(|| File::open(path).ok())?;
+        let on_host = |path: &Path| {
+            let file = path.is_file().then(|| File::open(path).ok())??;
+            crate::tree::fetch(&file).ok().map(|()| file)
+        };
         let Some(container) = &self.container else {
             return on_host(&self.work.join(path));
         };

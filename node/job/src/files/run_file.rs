@@ -31,6 +31,6 @@ impl RunFile<'_> {
             .runtime
             .block_on(context.engine.fill_placeholder(self.run, &found));
         filled.map_err(|error| crate::failed("cannot fetch a restored file".to_owned(), &error))?;
-        Ok(&self.file)
+        crate::tree::fetch(&self.file).map(|()| &self.file)
     }
 }

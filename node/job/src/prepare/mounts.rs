@@ -10,6 +10,7 @@ use std::path::Path;
 
 use holdfast_checkpoint::Error;
 use holdfast_executor::supervisor::pause;
+use holdfast_executor::supervisor::placeholders::table;
 use holdfast_executor::supervisor::record::WORK_DIR;
 use holdfast_executor::supervisor::setup::{LAYER_DIR, Pinned, STAGE, Setup, WORKSPACE_PATH, WORKSPACE_VARIABLE};
 use holdfast_proto::lease::LeaseKind;
@@ -84,7 +85,7 @@ impl RunRequirements {
     pub(super) fn mount(&self, preparation: &Preparation<'_>, owner: Option<u32>) -> io::Result<Vec<Bind>> {
         let (context, run_dir) = (preparation.context, &self.request.folder);
         // Remove leftovers in case this run's preparation is being retried.
-        [WORK_DIR, LAYER_DIR, TMP_DIR]
+        [table::DIR, WORK_DIR, LAYER_DIR, TMP_DIR]
             .iter()
             .for_each(|name| scratch::discard(context, &run_dir.join(name)));
         let with_snapshots = self
@@ -109,13 +110,15 @@ impl RunRequirements {
             (true, _) => context.volumes().directory(volume.id()),
             (false, false) => volume::shared_copy(preparation, volume, mount.snapshot, &link)?,
             (false, true) => {
-                // This private copy is never saved, so it needs no extra space for a replica.
-                let (snapshot, extra_bytes) = (volume::open(preparation, volume, mount.snapshot)?, 0);
-                return volume::extract_snapshot(preparation, run_dir, snapshot, extra_bytes).map(|()| None);
+                // A plain process could rename a placeholder into its checkpoint directory, where it would count as data.
+                let may_defer = self.is_containerized || !self.request.work.requested.workload.checkpoints;
+                let source = volume::open(preparation, volume, mount.snapshot)?;
+                return volume::private_copy(preparation, run_dir, source, may_defer).map(|()| None);
             }
         };
         // The link protects the directory from eviction while the run is live.
         scratch::pin(&directory, &link)?;
+        volume::fill::await_start(preparation, &directory)?;
         if mount.writable {
             // Lets snapshots pause the workload.
             fs::write(run_dir.join(pause::MARKER_FILE), "")?;

@@ -72,6 +72,8 @@ impl RunRequirements {
             // A restart needs no warning: its checkpoint already has the seed files, unless the job deleted them.
             scratch::discard(context, &seed_files);
         } else {
+            // The walk fetches any placeholder, which a checkpoint would take for data.
+            work.walk(&covered, &covered, &mut |_, _| Ok(()))?;
             scratch::discard(context, &checkpoints);
             std::fs::rename(seed_files, checkpoints)?;
         }

@@ -7,6 +7,7 @@ use std::sync::Mutex;
 use holdfast_checkpoint::volume::VOLUMES_DIR;
 use holdfast_executor::assignment::RunKey;
 use holdfast_proto::id::LeaseId;
+use holdfast_storage::machine::State;
 use holdfast_storage::machine::volume::VolumeRef;
 
 use super::{Disk, children, discard, discard_unused, oldest_first, pins, storage};
@@ -16,6 +17,10 @@ use crate::lock;
 /// Records the id mapping of a directory's files, and marks it complete: a restore writes it last, and a deletion
 /// removes it first.
 pub(crate) const OWNERS_FILE: &str = "owners.json";
+
+const STANDBY_EXTENSION: &str = "standby";
+/// A volume that has not been written for this long gets no standby copy.
+const STANDBY_MS: u64 = 3 * 86_400_000;
 
 /// How much of each working copy the chunk store has.
 static STORED: Mutex<BTreeMap<PathBuf, u64>> = Mutex::new(BTreeMap::new());
@@ -36,6 +41,38 @@ pub(crate) fn shared_directory(context: &JobContext, volume: VolumeRef<'_>, snap
         .volumes()
         .directory(volume.id())
         .with_extension(format!("{uid}-{root}"))
+}
+
+/// Where a volume's standby copy is.
+pub(crate) fn standby_directory(context: &JobContext, volume: LeaseId) -> PathBuf {
+    context.volumes().directory(volume).with_extension(STANDBY_EXTENSION)
+}
+
+fn is_standby(directory: &Path) -> bool {
+    directory.extension().is_some_and(|name| name == STANDBY_EXTENSION)
+}
+
+pub(crate) fn standby_directories(context: &JobContext) -> Vec<PathBuf> {
+    let mut all = children(&context.runs.join(VOLUMES_DIR));
+    all.retain(|directory| is_standby(directory));
+    all
+}
+
+fn is_written_here(context: &JobContext, state: &State, volume: VolumeRef<'_>) -> bool {
+    state
+        .writer_of(volume)
+        .is_some_and(|lease| lease.nodes().any(|node| node == context.node))
+}
+
+/// Whether this node has a replica of an active volume, and another node has its working copy.
+pub(crate) fn is_standby_for(context: &JobContext, state: &State, volume: VolumeRef<'_>) -> bool {
+    let (status, node) = (volume.status, context.node);
+    volume.head().is_some_and(|head| head.holders.contains(&node))
+        && status.writer.is_some()
+        && context.clock.wall_ms() < status.saved.0 + STANDBY_MS
+        && status.dirty.map(|copy| copy.node).or(status.clean_on) != Some(node)
+        && state.is_in_service(node)
+        && !is_written_here(context, state, volume)
 }
 
 /// Returns the size of a volume's current snapshot if this node has no replica of it. The next save stores all of it.
@@ -89,12 +126,14 @@ pub(super) fn measure(
     mounted
 }
 
-/// Oldest first.
+/// Standby copies first, and otherwise oldest first.
 pub(super) fn directories(context: &JobContext) -> Vec<PathBuf> {
-    oldest_first(children(&context.runs.join(VOLUMES_DIR)))
+    let mut all = oldest_first(children(&context.runs.join(VOLUMES_DIR)));
+    all.sort_by_key(|directory| !is_standby(directory));
+    all
 }
 
-fn volume_of(directory: &Path) -> Option<LeaseId> {
+pub(crate) fn volume_of(directory: &Path) -> Option<LeaseId> {
     Some(LeaseId::from_index(directory.file_stem()?.to_str()?.parse().ok()?))
 }
 
@@ -135,7 +174,14 @@ pub(super) fn prune(context: &JobContext) -> Vec<PathBuf> {
         Some(
             state
                 .volume_by_id(id)
-                .is_some_and(|volume| shared_directory(context, volume, volume.status.head) == *directory),
+                .is_some_and(|volume| match is_standby(directory) {
+                    // A start that has been placed here is about to take it.
+                    true => {
+                        is_standby_for(context, &state, volume)
+                            || (is_written_here(context, &state, volume) && volume.unsaved_on(context.node).is_none())
+                    }
+                    false => shared_directory(context, volume, volume.status.head) == *directory,
+                }),
         )
     };
     unused.retain(|directory| {

@@ -45,10 +45,11 @@ pub(super) fn save(directory: &Path, mut records: impl Iterator<Item = Record>) 
     }
 }
 
-/// Identifies the versions of all entries of a listing.
-pub(super) fn fingerprint(listing: &Listing) -> u64 {
+/// Identifies the versions of all entries of a listing, and the list of those that were read early.
+pub(super) fn fingerprint(listing: &Listing, early: &[u8]) -> u64 {
     let mut hasher = DefaultHasher::new();
     listing.stamps().for_each(|stamp| stamp.hash(&mut hasher));
+    hasher.write(early);
     hasher.finish()
 }
 

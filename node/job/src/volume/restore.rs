@@ -9,9 +9,12 @@ use std::sync::Arc;
 
 use futures_util::{StreamExt as _, stream};
 use holdfast_checkpoint::listing::path::{Cursor, at, open_directory};
-use holdfast_checkpoint::snapshot::{Content, Row, Snapshot, read_batches};
+use holdfast_checkpoint::snapshot::fill::Placeholder;
+use holdfast_checkpoint::snapshot::{Content, Row, Snapshot, early, read_batches};
 use holdfast_executor::supervisor::setup::LAYER_DIR;
-use rustix::fs::{self, AtFlags, FileType, Gid, Mode, OFlags, Timespec, Timestamps, Uid, XattrFlags};
+use holdfast_proto::checkpoint::Chunk;
+use rustix::fs::{self, AtFlags, FallocateFlags, FileType, Gid, Mode, OFlags, Timespec, Timestamps, Uid, XattrFlags};
+use rustix::io::Errno;
 use tokio::runtime::Handle;
 
 use super::TOP_DIRS;
@@ -20,13 +23,45 @@ use super::owners::Owners;
 
 /// Batches that are fetched and written at once.
 const BATCHES_AT_ONCE: usize = 16;
+/// Threads that create placeholders.
+const THREADS_MAX: usize = 8;
+/// Holdfast's own files in a layer. The supervisor reads them, and could not hold its own open.
+const OWN_FILES: &[u8] = b"layer/upper/holdfast/";
+/// A write removes this attribute.
+const CAPABILITIES: &[u8] = b"security.capability";
 
 /// The positions of a row and of one of its extents.
 type ExtentRef = (usize, usize);
 
+/// What a restore does with a row.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Step {
+    Write,
+    /// It is there already.
+    Keep,
+    /// It becomes a placeholder.
+    Defer,
+}
+
 struct Target {
     root: File,
     owners: Owners,
+    /// One for each row.
+    steps: Vec<Step>,
+}
+
+/// Returns each row's step. `kept` may be empty.
+pub(super) fn plan(rows: &[Row], kept: &[bool], defers: bool) -> Vec<Step> {
+    let step = |(at, row): (usize, &Row)| {
+        let is_needed_now =
+            row.path.starts_with(OWN_FILES) || row.attributes.iter().any(|(name, _)| name == CAPABILITIES);
+        match kept.get(at) {
+            Some(true) => Step::Keep,
+            _ if defers && !row.extents().is_empty() && !is_needed_now => Step::Defer,
+            _ => Step::Write,
+        }
+    };
+    rows.iter().enumerate().map(step).collect()
 }
 
 /// Whether a row is a directory in `TOP_DIRS` or lies below one. The daemon trusts those paths, and keeps its own files
@@ -40,19 +75,20 @@ fn is_in_top_directory(row: &Row) -> bool {
         })
 }
 
-/// Blocks. `progress` gets the bytes written so far, and may cancel.
+/// Returns the placeholders. Blocks. `progress` gets the bytes written so far, and may cancel.
 pub(super) fn run(
     runtime: &Handle,
     snapshot: &Arc<Snapshot>,
     directory: &Path,
     owners: Owners,
+    steps: Vec<Step>,
     progress: &dyn Fn(u64) -> io::Result<()>,
-) -> io::Result<()> {
+) -> io::Result<Vec<Placeholder>> {
     let rows = &snapshot.rows;
-    let target = Arc::new(Target::begin(rows, directory, owners)?);
-    let pieces = rows
-        .iter()
-        .enumerate()
+    let target = Arc::new(Target::begin(rows, directory, owners, steps)?);
+    let placeholders = target.defer_all(rows)?;
+    let pieces = target
+        .rows(rows, Step::Write)
         .flat_map(|(at, row)| (0..row.extents().len()).map(move |extent| (at, extent)));
     let batches = read_batches(pieces, |(row, extent)| rows[*row].extents()[*extent].1.bytes);
     let tasks =
@@ -64,7 +100,7 @@ pub(super) fn run(
     }
     target.end(rows)?;
     snapshot.finish();
-    Ok(())
+    Ok(placeholders)
 }
 
 /// Interleaves distant batches. Neighbours would wait for each other's lock on one file or directory.
@@ -107,7 +143,7 @@ fn times(row: &Row) -> Timestamps {
 
 impl Target {
     /// Creates the directories.
-    fn begin(rows: &[Row], directory: &Path, owners: Owners) -> io::Result<Self> {
+    fn begin(rows: &[Row], directory: &Path, owners: Owners, steps: Vec<Step>) -> io::Result<Self> {
         if let Some(row) = rows.iter().find(|row| {
             !is_in_top_directory(row) && (row.path != LAYER_DIR.as_bytes() || row.content != Content::Directory)
         }) {
@@ -117,21 +153,73 @@ impl Target {
         }
         let root = File::open(directory)?;
         let mut cursor = Cursor::new(&root);
-        for row in rows.iter().filter(|row| row.content == Content::Directory) {
+        let is_new = |(row, step): &(&Row, &Step)| row.content == Content::Directory && **step == Step::Write;
+        for (row, _) in rows.iter().zip(&steps).filter(is_new) {
             let made = cursor
                 .parent(&row.path)
                 .and_then(|(parent, name)| fs::mkdirat(parent, name, Mode::from_raw_mode(0o755)));
             made.map_err(at(&row.path))?;
         }
         drop(cursor);
-        Ok(Self { root, owners })
+        Ok(Self { root, owners, steps })
+    }
+
+    /// The rows that have a step, with their positions.
+    fn rows<'a>(&'a self, rows: &'a [Row], step: Step) -> impl Iterator<Item = (usize, &'a Row)> {
+        rows.iter().enumerate().filter(move |(at, _)| self.steps[*at] == step)
+    }
+
+    /// Creates the placeholders, which takes most of a start's time. Each thread has a range, and so its own directories.
+    fn defer_all(&self, rows: &[Row]) -> io::Result<Vec<Placeholder>> {
+        let deferred = Vec::from_iter(self.rows(rows, Step::Defer).map(|(_, row)| row));
+        let ranks = early::ranks(early::of(rows));
+        let create_all = |rows: &[&Row]| {
+            let mut cursor = Cursor::new(&self.root);
+            let create = |row: &&Row| {
+                let rank = ranks.get(&early::key(&row.path)).copied();
+                self.defer(&mut cursor, row, rank).map_err(at(&row.path))
+            };
+            rows.iter().map(create).collect::<io::Result<Vec<_>>>()
+        };
+        let threads = std::thread::available_parallelism().map_or(1, |cores| THREADS_MAX.min(cores.get()));
+        std::thread::scope(|scope| {
+            let ranges = deferred.chunks(deferred.len().div_ceil(threads).max(1));
+            let spawn = |range| std::thread::Builder::new().spawn_scoped(scope, move || create_all(range));
+            let mut placeholders = Vec::with_capacity(deferred.len());
+            for thread in Vec::from_iter(ranges.map(spawn)) {
+                placeholders.extend(
+                    thread?
+                        .join()
+                        .unwrap_or_else(|panic| std::panic::resume_unwind(panic))?,
+                );
+            }
+            Ok(placeholders)
+        })
+    }
+
+    /// Creates a file with everything but its data. Its space is allocated, so that the fill cannot run out of it.
+    fn defer(&self, cursor: &mut Cursor<'_>, row: &Row, rank: Option<u32>) -> io::Result<Placeholder> {
+        let (parent, name) = cursor.parent(&row.path)?;
+        let (file, end) = (create(parent, name)?, |(offset, chunk): &(u64, Chunk)| {
+            offset + u64::from(chunk.bytes)
+        });
+        for run in row.extents().chunk_by(|a, b| end(a) == b.0) {
+            let (start, end) = (run[0].0, end(&run[run.len() - 1]));
+            match fs::fallocate(&file, FallocateFlags::empty(), start, end - start) {
+                Err(Errno::NOTSUP) => fs::ftruncate(&file, end)?,
+                allocated => allocated?,
+            }
+        }
+        self.apply_metadata(&file, row)?;
+        Placeholder::new(file, row, rank)
     }
 
     /// Creates the rest, once all extents are written.
     fn end(&self, rows: &[Row]) -> io::Result<()> {
         let mut cursor = Cursor::new(&self.root);
         let is_directory = |row: &&Row| row.content == Content::Directory;
-        let others = rows.iter().filter(|row| !is_directory(row) && row.extents().len() != 1);
+        let written = self.rows(rows, Step::Write).map(|(_, row)| row);
+        let others = written.filter(|row| !is_directory(row) && row.extents().len() != 1);
         // Directories come last and children first, because writing into one changes its time, and it may be read-only.
         let directories = rows.iter().rev().filter(is_directory);
         others

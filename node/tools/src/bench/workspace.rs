@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use holdfast_base::env::OsClock;
 use holdfast_base::error::chain;
 use procfs::process::Process;
@@ -18,6 +19,11 @@ const MIB: u64 = 1 << 20;
 /// As in a Python environment, one file in this many is a large library. These have three quarters of the data.
 const LARGE_EVERY: u64 = 1_000;
 const FILES_PER_DIRECTORY: u64 = 20;
+const POLL: Duration = Duration::from_millis(200);
+/// The nodes count as idle below this share of a core, for longer than they take to notice a snapshot.
+const IDLE_PERCENT: f64 = 10.0;
+const IDLE_SECONDS: u64 = 3;
+const IDLE_CHECKS_MAX: u32 = 200;
 
 #[derive(Debug, Clone, clap::Args)]
 pub(super) struct WorkspaceFlags {
@@ -85,7 +91,7 @@ impl Bench {
     async fn run(&mut self, flags: &WorkspaceFlags) -> Result<()> {
         let (tree, baseline_cpu) = (
             self.cluster.path().join("tree"),
-            self.cpu_percent(flags.idle_seconds).await,
+            self.cpu_percent(0, flags.idle_seconds).await,
         );
         create_files(&tree, flags)?;
         let mut create = vec!["workspace", "create", "dev", "1xany", "--yes", "--zone=a"];
@@ -110,6 +116,7 @@ impl Bench {
         for _ in 0..flags.runs {
             self.start_elsewhere(&tree, flags.files).await?;
         }
+        self.await_standby().await;
         // A start does not repeat --zone, and only the node in zone a is sampled.
         self.cli(&["workspace", "start", "dev", "--yes", "--zone=a"]).await?;
         // Wait for the first snapshot to finish.
@@ -117,30 +124,37 @@ impl Bench {
         self.record("idle_node_cpu_percent", baseline_cpu);
         self.record(
             "idle_cpu_percent",
-            self.cpu_percent(flags.idle_seconds).await - baseline_cpu,
+            self.cpu_percent(0, flags.idle_seconds).await - baseline_cpu,
         );
         Ok(())
     }
 
     /// Starts a fork on the node with the second replica and on the node with none.
     async fn start_elsewhere(&mut self, tree: &Path, files: u64) -> Result<()> {
+        self.await_standby().await;
         let (rsync_s, shown) = (
             data::rsync(tree, &["-a"]).await?,
             self.cluster.json(&["workspace", "show", "dev"]).await?,
         );
         self.record("rsync_s", rsync_s);
         for zone in ["b", "c"] {
-            let (seconds, ratio) = match shown["snapshot"]["zones"]
+            let (seconds, ratio, local) = match shown["snapshot"]["zones"]
                 .as_array()
                 .ok_or("no snapshot")?
                 .contains(&zone.into())
             {
-                true => ("start_replica_s", "ratio_rsync_replica"),
-                false => ("start_cold_s", "ratio_rsync"),
+                true => ("start_replica_s", "ratio_rsync_replica", "local_replica_s"),
+                false => ("start_cold_s", "ratio_rsync", "local_cold_s"),
             };
+            self.await_standby().await;
             self.time("fork_s", &["fork", "dev", "copy"]).await?;
             let start_s = self.time(seconds, &["start", "copy", "--yes", "--zone", zone]).await?;
             self.record(ratio, rsync_s / start_s);
+            let started_us = OsClock.boot_us();
+            while self.cluster.json(&["workspace", "show", "copy"]).await?["fill"].is_object() {
+                tokio::time::sleep(POLL).await;
+            }
+            self.record(local, start_s + seconds_since(started_us));
             self.cli(&[
                 "exec",
                 "copy",
@@ -156,6 +170,16 @@ impl Bench {
             tokio::time::sleep(Duration::from_secs(7)).await;
         }
         Ok(())
+    }
+
+    /// Waits until the nodes are idle: the replica's node unpacks a snapshot in the background, on the same cores.
+    async fn await_standby(&self) {
+        for _ in 0..IDLE_CHECKS_MAX {
+            let nodes = (0..self.cluster.nodes().len()).map(|node| self.cpu_percent(node, IDLE_SECONDS));
+            if join_all(nodes).await.iter().all(|percent| *percent < IDLE_PERCENT) {
+                return;
+            }
+        }
     }
 
     fn record(&mut self, name: &'static str, value: f64) {
@@ -187,13 +211,13 @@ impl Bench {
         Ok(seconds)
     }
 
-    /// The share of a core that the first node takes, with its supervisors and the programs that it runs.
-    async fn cpu_percent(&self, seconds: u64) -> f64 {
+    /// The share of a core that a node takes, with its supervisors and the programs that it runs.
+    async fn cpu_percent(&self, node: usize, seconds: u64) -> f64 {
         let pids = Vec::from_iter(
             self.cluster
-                .supervisors(0)
+                .supervisors(node)
                 .into_iter()
-                .chain(self.cluster.nodes()[0].pid()),
+                .chain(self.cluster.nodes()[node].pid()),
         );
         let ticks = || {
             let stats = pids.iter().filter_map(|pid| Process::new(*pid).ok()?.stat().ok());

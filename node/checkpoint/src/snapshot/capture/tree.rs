@@ -2,13 +2,16 @@
 
 use std::collections::HashMap;
 
-use holdfast_base::share::Share;
+use holdfast_base::share::{LIST_MEMORY, Share};
 use rustix::fs::FileType;
 
 use super::Source;
 use super::index::{Body, Index, Read, Record};
-use crate::listing::{Entry, Listing};
-use crate::snapshot::{Content, Row};
+use crate::listing::{Entry, Listing, Time};
+use crate::snapshot::{Content, Row, find};
+
+/// No file has this time.
+const UNKNOWN_TIME: Time = (i64::MIN, u32::MAX);
 
 /// A tree whose data is stored.
 pub struct Tree {
@@ -32,6 +35,59 @@ pub(super) fn index_of(listing: &Listing, read: Vec<Read>) -> Index {
 }
 
 impl Tree {
+    /// Describes a tree without reading it. An entry that has changed since it was indexed gets no content and no time.
+    pub fn recall(mut listing: Listing, mut index: Index) -> Self {
+        let mut originals = HashMap::new();
+        let read = listing
+            .entries
+            .iter_mut()
+            .enumerate()
+            .map(|(position, Entry { stat, .. })| {
+                if stat.kind == FileType::RegularFile && stat.has_links {
+                    let original = *originals.entry(stat.stamp).or_insert(position);
+                    if original != position {
+                        return Read::Link(original);
+                    }
+                }
+                let body = index.take(stat.stamp, |_| true);
+                if body.is_none() {
+                    stat.stamp.modified = UNKNOWN_TIME;
+                }
+                Read::Body(body.unwrap_or_default(), true)
+            });
+        Self {
+            read: read.collect(),
+            memory: LIST_MEMORY.empty(listing.memory.party()),
+            listing,
+        }
+    }
+
+    /// Whether [`Self::recall`] knew a row's entry.
+    pub fn is_recalled(row: &Row) -> bool {
+        row.modified != UNKNOWN_TIME
+    }
+
+    /// Returns the index records of a tree that has just been restored from `rows`.
+    pub fn restored(listing: &Listing, rows: &[Row]) -> impl Iterator<Item = Record> {
+        listing.entries.iter().filter_map(|Entry { path, stat, .. }| {
+            let row = find(rows, path).filter(|row| !matches!(row.content, Content::HardLink(_)))?;
+            let body = Body {
+                bytes: if let Content::File(bytes, _) = row.content {
+                    bytes
+                } else {
+                    0
+                },
+                extents: row.extents().into(),
+                attributes: row.attributes.clone().into(),
+            };
+            Some(Record {
+                stamp: stat.stamp,
+                body,
+                is_valid: true,
+            })
+        })
+    }
+
     /// Returns the body of the entry at a position, or that of the file which it links to.
     pub(crate) fn body(&self, position: usize) -> Option<&Body> {
         match &self.read[position] {

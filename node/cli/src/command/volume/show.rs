@@ -1,7 +1,7 @@
 //! Workspaces, volumes and saved images as text.
 
 use holdfast_client::wire::lease::LeaseView;
-use holdfast_client::wire::workspace::{SnapshotList, SnapshotView, VolumeView};
+use holdfast_client::wire::workspace::{FillView, SnapshotList, SnapshotView, VolumeView};
 use holdfast_proto::billing::display;
 use holdfast_proto::volume::VolumeKind;
 
@@ -82,6 +82,11 @@ fn age(view: &VolumeView) -> String {
 fn shared_root(view: &VolumeView) -> Option<String> {
     let home = view.home.then(|| format!(", as /home/{}", view.name));
     Some(format!("{}{}", view.root.as_ref()?, join(home)))
+}
+
+fn fetching(fill: &FillView) -> String {
+    let (done, total) = (size(fill.done_bytes), size(fill.total_bytes));
+    format!("{done} of {total}; a file that is opened comes first")
 }
 
 fn note(view: &VolumeView) -> String {
@@ -249,6 +254,7 @@ pub(super) fn details(console: &Console<'_>, view: &VolumeView) -> String {
             join(&view.readers),
         ),
         ("size", size(view.bytes)),
+        ("fetching", join(view.fill.as_ref().map(fetching))),
         ("billed size", size(view.billed_bytes)),
         ("saved", join(saved)),
         ("snapshot", join(view.snapshot.as_ref().map(|head| head.id))),

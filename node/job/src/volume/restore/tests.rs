@@ -7,6 +7,7 @@ use std::path::PathBuf;
 
 use holdfast_base::share::Party;
 use holdfast_checkpoint::listing::Listing;
+use holdfast_checkpoint::snapshot::capture::Tree;
 use holdfast_checkpoint::snapshot::{cost_of, validate};
 use holdfast_proto::checkpoint::Chunk;
 use proptest::prelude::*;
@@ -14,6 +15,7 @@ use proptest::sample::select;
 use proptest::test_runner::RngSeed;
 
 use super::*;
+use crate::volume::{capture, index, reuse};
 
 const BLOCK: u64 = 4_096;
 
@@ -70,9 +72,9 @@ fn valid(candidates: Vec<Row>) -> Vec<Row> {
     rows
 }
 
-fn restore(rows: &[Row], directory: &Path) -> io::Result<()> {
-    let target = Target::begin(rows, directory, Owners::Daemon)?;
-    for row in rows {
+fn restore(rows: &[Row], directory: &Path, kept: &[bool]) -> io::Result<()> {
+    let target = Target::begin(rows, directory, Owners::Daemon, plan(rows, kept, false))?;
+    for (_, row) in target.rows(rows, Step::Write) {
         for (offset, _) in row.extents() {
             target.write(&mut Cursor::new(&target.root), row, *offset, &[7; BLOCK as usize])?;
         }
@@ -111,6 +113,15 @@ fn stamps(directory: &Path) -> Vec<(PathBuf, i64, i64)> {
     entries.chain([directory.to_owned()]).map(stamp).collect()
 }
 
+fn in_work(mut rows: Vec<Row>) -> Vec<Row> {
+    rows.retain(|row| row.path.starts_with(b"work/"));
+    valid(rows)
+}
+
+fn list(root: &Path) -> Listing {
+    Listing::of(&File::open(root).unwrap(), &capture::TOPS, &Party::Node).unwrap()
+}
+
 proptest! {
     #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), failure_persistence: None, ..ProptestConfig::default() })]
 
@@ -122,7 +133,7 @@ proptest! {
         std::fs::write(outside.join("secret"), "secret").unwrap();
         let before = stamps(&outside);
 
-        let restored = restore(&rows, &root);
+        let restored = restore(&rows, &root, &[]);
         prop_assert_eq!(stamps(&outside), before);
         let is_foreign = |row: &Row| {
             let path = path_of(&row.path);
@@ -138,5 +149,29 @@ proptest! {
         let listing = Listing::of(&File::open(&root).unwrap(), &["tmp", "work"], &Party::Node).unwrap();
         let cost = cost_of(&rows);
         prop_assert_eq!(listing.stamps().count() as u64, cost.entries);
+    }
+
+    #[test]
+    fn a_restore_over_an_indexed_copy_writes_only_what_differs(
+        [common, old, new] in prop::array::uniform3(prop::collection::vec(row(), 0..12)),
+        tampered in any::<prop::sample::Index>(),
+    ) {
+        let (old, new) = (in_work([common.clone(), old].concat()), in_work([new, common].concat()));
+        let root = tempfile::tempdir().unwrap();
+        let root = root.path();
+        restore(&old, root, &[]).and_then(|()| complete(root, Owners::Daemon)).unwrap();
+        index::save(root, Tree::restored(&list(root), &old)).unwrap();
+        let tampered = Some(tampered.get(&old)).filter(|row| matches!(row.content, Content::File(..)));
+        if let Some(row) = tampered {
+            File::options().write(true).open(root.join(path_of(&row.path))).unwrap().write_all_at(b"x", 0).unwrap();
+        }
+
+        let kept = reuse::prune(root, &"blue".parse().unwrap(), Owners::Daemon, &new).unwrap();
+        for (row, is_kept) in new.iter().zip(&kept).filter(|(row, _)| matches!(row.content, Content::File(..))) {
+            prop_assert_eq!(*is_kept, old.contains(row) && tampered != Some(row));
+        }
+        restore(&new, root, &kept).and_then(|()| complete(root, Owners::Daemon)).unwrap();
+        new.iter().for_each(|row| check(root, row));
+        prop_assert_eq!(list(root).stamps().count(), new.len() + 2);
     }
 }

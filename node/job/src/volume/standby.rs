@@ -1,0 +1,177 @@
+//! Keeps the current snapshot of each active volume unpacked on the node that holds its other replica, so that this node can
+//! take over at once.
+//!
+//! A standby copy is a cache. Only files whose stamps are still as indexed are reused, and it is dropped after a reboot and
+//! at the age at which the scrubber would have verified a replica again.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::{Mutex, Weak};
+use std::time::Duration;
+
+use holdfast_base::share::Party;
+use holdfast_checkpoint::listing::Listing;
+use holdfast_checkpoint::snapshot::capture::Tree;
+use holdfast_checkpoint::snapshot::{Snapshot, cost_of, fill};
+use holdfast_proto::id::{LeaseId, TenantId};
+use holdfast_storage::machine::volume::VolumeRef;
+
+use super::owners::Owners;
+use super::{
+    DEFERRED_BYTES_MIN, VOLATILE_FILE, capture, create_directory, index, into_io, is_complete, owners_of, restore,
+    reuse,
+};
+use crate::context::{EVICTION, JobContext};
+use crate::lock;
+use crate::scratch::volumes::{OWNERS_FILE, is_standby_for, standby_directories, standby_directory};
+use crate::scratch::{self, Disk, storage};
+
+/// The tenant and the root of the snapshot in a copy. It is absent during an update.
+const SNAPSHOT_FILE: &str = "snapshot";
+const AGE_MAX: Duration = Duration::from_secs(7 * 86_400);
+const CHECK_EVERY: Duration = Duration::from_secs(2);
+/// Updates take at most a tenth of the time, and one is at most this far behind.
+const REST_PER_UPDATE: u64 = 10;
+const REST_MS_MAX: u64 = 10 * 60_000;
+
+/// Orders the start of an update and a takeover.
+static CLAIM: Mutex<()> = Mutex::new(());
+
+fn label(tenant: &TenantId, shard: &holdfast_proto::checkpoint::Shard) -> String {
+    format!("{tenant} {}", shard.root.digest)
+}
+
+/// Returns the label of a copy that may be reused.
+fn label_of(directory: &Path, owners: Owners) -> Option<String> {
+    let age = directory
+        .join(VOLATILE_FILE)
+        .metadata()
+        .ok()?
+        .modified()
+        .ok()?
+        .elapsed();
+    let is_usable = age.unwrap_or_default() < AGE_MAX && is_complete(directory) && owners_of(directory).ok()? == owners;
+    is_usable.then(|| fs::read_to_string(directory.join(SNAPSHOT_FILE)).ok())?
+}
+
+/// Moves a volume's standby copy to `target`, or else one with the same files, as a fork has. Returns whether there was one.
+pub(super) fn take(
+    context: &JobContext,
+    tenant: &TenantId,
+    volume: LeaseId,
+    snapshot: &Snapshot,
+    target: &Path,
+) -> bool {
+    let (owners, wanted) = (Owners::of(context, tenant), label(tenant, &snapshot.shard));
+    let (_claim, _eviction) = (lock(&CLAIM), lock(&EVICTION));
+    let own = Some(standby_directory(context, volume)).filter(|own| label_of(own, owners).is_some());
+    let is_same = |other: &PathBuf| label_of(other, owners).as_ref() == Some(&wanted);
+    own.or_else(|| standby_directories(context).into_iter().find(is_same))
+        .is_some_and(|copy| {
+            storage::invalidate_size(&copy);
+            // It is not complete until it has been brought up to date.
+            [OWNERS_FILE, SNAPSHOT_FILE]
+                .iter()
+                .all(|name| fs::remove_file(copy.join(name)).is_ok())
+                && fs::rename(copy, target).is_ok()
+        })
+}
+
+/// Updates the copies. Ends with the node.
+pub(crate) fn keep(context: &Weak<JobContext>) {
+    let mut due_ms = BTreeMap::new();
+    while let Some(context) = context.upgrade() {
+        let (state, now_ms) = ((context.state)(), context.clock.boot_ms());
+        due_ms.retain(|_, (due_ms, _)| now_ms < *due_ms);
+        let is_due = |volume: &VolumeRef<'_>| {
+            let directory = standby_directory(&context, volume.id());
+            let is_resting = due_ms
+                .get(&volume.id())
+                .is_some_and(|(_, has_failed)| *has_failed || directory.exists());
+            let head = volume
+                .head()
+                .filter(|head| head.bytes >= DEFERRED_BYTES_MIN && !is_resting);
+            head.is_some_and(|head| {
+                let label_now = label_of(&directory, Owners::of(&context, &volume.name.tenant));
+                label_now != Some(label(&volume.name.tenant, head))
+            })
+        };
+        // Running workloads' files come first.
+        let is_idle = rustix::process::geteuid().is_root() && fill::all().iter().all(|fill| fill.progress().is_none());
+        let next = state
+            .volumes()
+            .filter(|volume| is_idle && is_standby_for(&context, &state, *volume))
+            .find(is_due);
+        if let Some(volume) = next {
+            let updated = update(&context, volume);
+            let rest_ms = match &updated {
+                Ok(()) => REST_MS_MAX.min(REST_PER_UPDATE * (context.clock.boot_ms() - now_ms)),
+                Err(error) => {
+                    tracing::debug!(volume = %volume.name, %error, "no standby copy");
+                    scratch::discard(&context, &standby_directory(&context, volume.id()));
+                    REST_MS_MAX
+                }
+            };
+            due_ms.insert(volume.id(), (context.clock.boot_ms() + rest_ms, updated.is_err()));
+        }
+        drop((state, context));
+        std::thread::sleep(CHECK_EVERY);
+    }
+}
+
+/// Fails unless the copies take at most half of the space that would be free without them, and cause no disk pressure.
+fn check_room(context: &JobContext, directory: &Path, bytes: u64) -> io::Result<()> {
+    let size = |path: &Path| {
+        if path.exists() {
+            storage::size_of(context, path)
+        } else {
+            0
+        }
+    };
+    let taken: u64 = standby_directories(context).iter().map(|path| size(path)).sum();
+    let (added, disk) = (bytes.saturating_sub(size(directory)), Disk::of(context));
+    match disk.can_cache(added) && taken + 2 * added <= disk.free {
+        true => Ok(()),
+        false => Err(io::ErrorKind::StorageFull.into()),
+    }
+}
+
+fn update(context: &JobContext, volume: VolumeRef<'_>) -> io::Result<()> {
+    let (tenant, directory) = (&volume.name.tenant, &standby_directory(context, volume.id()));
+    let owners = Owners::of(context, tenant);
+    check_room(context, directory, volume.head().map_or(0, |head| head.bytes))?;
+    let snapshot = context
+        .runtime
+        .block_on(context.volumes().read(volume.id(), volume, volume.status.head));
+    let snapshot = snapshot.map_err(into_io)?.ok_or(io::ErrorKind::NotFound)?;
+    check_room(
+        context,
+        directory,
+        Disk::of(context).needed_for(cost_of(&snapshot.rows)),
+    )?;
+    let is_reused = {
+        let _claim = lock(&CLAIM);
+        label_of(directory, owners).is_some() && fs::remove_file(directory.join(SNAPSHOT_FILE)).is_ok()
+    };
+    let kept = match is_reused {
+        true => reuse::prune(directory, tenant, owners, &snapshot.rows)?,
+        false => {
+            scratch::discard(context, directory);
+            create_directory(context, directory).map(|()| Vec::new())?
+        }
+    };
+    let check = |_| match directory.exists() && !Disk::of(context).is_under_pressure() {
+        true => Ok(()),
+        false => Err(io::ErrorKind::StorageFull.into()),
+    };
+    let steps = restore::plan(&snapshot.rows, &kept, false);
+    restore::run(&context.runtime, &snapshot, directory, owners, steps, &check)?;
+    restore::complete(directory, owners)?;
+    let listing = Listing::of(&File::open(directory)?, &capture::TOPS, &Party::Tenant(tenant.clone()))?;
+    index::save(directory, Tree::restored(&listing, &snapshot.rows))?;
+    holdfast_executor::supervisor::record::write_atomic(directory, OWNERS_FILE, &owners)?;
+    storage::invalidate_size(directory);
+    fs::write(directory.join(SNAPSHOT_FILE), label(tenant, &snapshot.shard))
+}
