@@ -88,7 +88,9 @@ pub(super) async fn one(api: &Api, caller: &Caller, reading: &Reading, volume: V
 
 /// Asks the node of the volume's writer, or else that of its newest reader.
 async fn fill(api: &Api, state: &State, volume: VolumeRef<'_>, readers: &[LeaseId]) -> Option<FillView> {
-    let lease = state.writer_of(volume).or_else(|| Some(state.leases.get(readers.last()?)?))?;
+    let lease = state
+        .writer_of(volume)
+        .or_else(|| Some(state.leases.get(readers.last()?)?))?;
     let node = lease
         .nodes()
         .next()

@@ -161,12 +161,14 @@ impl Fill {
     }
 
     /// Returns the error if data has failed to arrive for long, and a process waits for it or no node has it any more.
-    pub fn starvation(&self) -> Option<String> {
+    /// Only the time since `from_ms` counts.
+    pub fn starvation(&self, from_ms: u64) -> Option<String> {
         let (state, now_ms) = (self.context.state(), self.context.clock.boot_ms());
         let status = lock(&self.status);
         let is_awaited = status.requested_ms.is_some_and(|at_ms| now_ms < at_ms + REQUEST_MS);
-        let (since_ms, error) = status.failure.as_ref()?;
-        (now_ms >= since_ms + STARVED_MS && (is_awaited || self.sources(&state).is_empty())).then(|| error.clone())
+        let (since_ms, error) = status.failure.as_ref().filter(|_| status.queue.bytes().0 > 0)?;
+        (now_ms >= from_ms.max(*since_ms) + STARVED_MS && (is_awaited || self.sources(&state).is_empty()))
+            .then(|| error.clone())
     }
 
     /// The stored snapshots that may have the missing data, the surest first.

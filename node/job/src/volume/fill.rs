@@ -33,8 +33,9 @@ pub(super) fn is_supported(preparation: &Preparation<'_>, volume: LeaseId, direc
     let is_root = state
         .volume_by_id(volume)
         .is_none_or(|volume| volume.name.kind != VolumeKind::Volume);
+    let runs = state.leases_on(preparation.context.node).len();
     // An earlier release would take placeholders for data.
-    state.cluster.level >= version::RELEASE_0_4 && placeholders::has_tables(directory, has_image && is_root)
+    state.cluster.level >= version::RELEASE_0_4 && placeholders::has_tables(directory, runs, has_image && is_root)
 }
 
 /// Waits while a directory's data does not arrive, or until all has if the run cannot have placeholders. Blocks.
@@ -79,8 +80,16 @@ pub(crate) fn has_starved(run: &Path) -> bool {
 
 /// Kills the runs that wait for data which no node supplies. They restart, and wait for it unbilled. Ends with the node.
 pub(crate) fn watch(context: &Weak<JobContext>) {
+    let mut permitted_ms = 0;
     while let Some(context) = context.upgrade() {
-        for (fill, error) in fill::all().iter().filter_map(|fill| Some((fill, fill.starvation()?))) {
+        // While this node is cut off, its workloads are frozen, and may continue.
+        if !(context.permitted)() {
+            permitted_ms = context.clock.boot_ms();
+        }
+        for (fill, error) in fill::all()
+            .iter()
+            .filter_map(|fill| Some((fill, fill.starvation(permitted_ms)?)))
+        {
             let pins = scratch::pins(&context).into_iter().flatten();
             let mounting = pins
                 .filter(|(_, pinned)| pinned == fill.directory())

@@ -8,7 +8,7 @@ use std::sync::PoisonError;
 use std::time::Duration;
 
 use holdfast_executor::supervisor::placeholders::table::{Handle, Stage};
-use holdfast_proto::checkpoint::Chunk;
+use holdfast_proto::checkpoint::{Chunk, Shard};
 use rustix::fs::OFlags;
 
 use super::Fill;
@@ -19,6 +19,7 @@ use crate::fetch::Fetcher;
 use crate::listing::{Listing, Stat};
 use crate::lock;
 
+const UNREACHABLE: &str = "some of its files have not been fetched yet, and no node that has them is reachable";
 /// Longer than a tick of the clock that stamps files.
 const TICK: Duration = Duration::from_millis(11);
 
@@ -34,22 +35,22 @@ impl Fill {
             // Another copy's snapshot lacks whatever has been changed there.
             false => sources.truncate(1),
         }
-        let mut result = Ok(());
-        for shard in sources {
-            let fetcher = Fetcher::new(context, origin.lease, &origin.tenant, "replicate").await?;
-            match fetcher.unlisted().tree(shard).await {
-                Ok((mut files, ..)) => {
-                    writer.borrowed = files.pop().into_iter().flat_map(|data| data.chunks).collect();
-                    writer.lenders.clone_from(&shard.holders);
-                    writer
-                        .lenders
-                        .retain(|node| *node != context.node && is_ready(&state, *node));
-                    return Ok(());
-                }
-                Err(error) => result = Err(error),
-            }
-        }
-        result
+        let is_reachable = |shard: &&Shard| shard.holders.iter().any(|node| is_ready(&state, *node));
+        let Some(shard) = sources.iter().copied().find(is_reachable) else {
+            return if sources.is_empty() {
+                Ok(())
+            } else {
+                Err(Error::Read(io::Error::other(UNREACHABLE)))
+            };
+        };
+        let fetcher = Fetcher::new(context, origin.lease, &origin.tenant, "replicate").await?;
+        let (mut files, ..) = fetcher.unlisted().tree(shard).await?;
+        writer.borrowed = files.pop().into_iter().flat_map(|data| data.chunks).collect();
+        writer.lenders.clone_from(&shard.holders);
+        writer
+            .lenders
+            .retain(|node| *node != context.node && is_ready(&state, *node));
+        Ok(())
     }
 
     /// Runs a listing while no write disturbs a file's time.

@@ -14,21 +14,26 @@ use rustix::fs::OFlags;
 use super::listen;
 use super::table::{Filler, Handle};
 
-/// The kernel limits a user's fanotify groups, to 128 by default. This many are left for runs that are about to start.
+/// Each supervisor with placeholders needs a fanotify group, and the kernel limits root's, to 128 by default.
+const GROUPS_MAX_FILE: &str = "/proc/sys/fs/fanotify/max_user_groups";
+const GROUPS_MAX: usize = 128;
+/// Left for other programs.
 const SPARE_GROUPS: usize = 32;
 
-/// Whether the files below a directory can be placeholders of a table. `in_overlay` if it is an overlay's upper layer.
-pub fn has_tables(directory: &Path, in_overlay: bool) -> bool {
+/// Whether the files below a directory can be placeholders of a table, on a node with this many runs. `in_overlay` if it
+/// is an overlay's upper layer.
+pub fn has_tables(directory: &Path, runs: usize, in_overlay: bool) -> bool {
     static REPORTS_OVERLAYS: OnceLock<bool> = OnceLock::new();
-    let check = || {
+    let groups_max = fs::read_to_string(GROUPS_MAX_FILE)
+        .ok()
+        .and_then(|text| text.trim().parse().ok());
+    let has_handles = || {
         let (_, root) = Filler::mount(directory)?;
-        Handle::of(&root)?
-            .open(&root, OFlags::PATH)?
-            .ok_or(io::ErrorKind::NotFound)?;
-        io::Result::Ok((0..SPARE_GROUPS).map(|_| listen([])).collect::<Result<Vec<_>, _>>()?)
+        Handle::of(&root)?.open(&root, OFlags::PATH)
     };
     let in_thread = || std::thread::scope(|scope| scope.spawn(|| reports_overlays(directory)).join());
-    check().is_ok()
+    runs + SPARE_GROUPS <= groups_max.unwrap_or(GROUPS_MAX)
+        && matches!(has_handles(), Ok(Some(_)))
         && super::is_supported(directory)
         && (!in_overlay || *REPORTS_OVERLAYS.get_or_init(|| matches!(in_thread(), Ok(Ok(true)))))
 }
