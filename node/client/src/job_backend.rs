@@ -122,14 +122,10 @@ pub trait Jobs: Send + Sync + 'static {
         Box::pin(std::future::ready(None))
     }
 
-    /// Returns how far a node has come with a volume's files, while it fetches them.
+    /// Returns how far a node has come with a volume's files, or `None` if it is fetching none.
     #[doc(hidden)]
-    fn fill(
-        self: Arc<Self>,
-        _node: NodeId,
-        _volume: LeaseId,
-    ) -> BoxFuture<'static, Option<crate::wire::workspace::FillView>> {
-        Box::pin(std::future::ready(None))
+    fn fill(self: Arc<Self>, _node: NodeId, _volume: LeaseId) -> JobFuture<Option<crate::wire::workspace::FillView>> {
+        Box::pin(std::future::ready(Ok(None)))
     }
 
     /// Creates the directory of a new shared root.

@@ -303,7 +303,7 @@ fn images_and_caches(context: &JobContext) -> Vec<PathBuf> {
     oldest_first(all.filter(|path| !is_staging(path)).collect())
 }
 
-/// Makes room for replicas: deletes stored logs, downloads, then unused images and caches, unless even all of them would not be enough.
+/// Makes room for replicas: deletes standby copies, stored logs, downloads, then unused images and caches, unless even all of them would not be enough.
 pub(crate) fn evict_caches(context: &JobContext, is_enough: &dyn Fn(u64) -> bool) {
     let Some(pins) = pins(context) else { return };
     let mut unused = images_and_caches(context);
@@ -313,18 +313,21 @@ pub(crate) fn evict_caches(context: &JobContext, is_enough: &dyn Fn(u64) -> bool
     if !is_enough(unused_bytes + logs::bytes(context) + crate::download_cache::bytes(context)) {
         return;
     }
-    logs::evict(context, || !is_enough(0));
-    let downloads = oldest_first(children(&context.runs.join(DOWNLOADS_DIR)));
-    for path in downloads.iter().chain(&unused).take_while(|_| !is_enough(0)) {
-        if volumes::discard_saved(context, path) {
-            tracing::info!(path = %path.display(), "evicted to make room for replicas");
-            empty_trash(context);
+    let remove = |paths: Vec<PathBuf>| {
+        for path in paths.iter().take_while(|_| !is_enough(0)) {
+            if volumes::discard_saved(context, path) {
+                tracing::info!(path = %path.display(), "evicted to make room for replicas");
+                empty_trash(context);
+            }
         }
-    }
+    };
+    remove(volumes::standby_directories(context));
+    logs::evict(context, || !is_enough(0));
+    remove([oldest_first(children(&context.runs.join(DOWNLOADS_DIR))), unused].concat());
     logs::evict_recent(context, Vec::new(), || !is_enough(0));
 }
 
-/// Deletes until the pressure is gone and `bytes` fit: stored logs, then the oldest of downloads, ended runs' files,
+/// Deletes until the pressure is gone and `bytes` fit: standby copies, stored logs, then the oldest of downloads, ended runs' files,
 /// saved volumes, unused images and caches, and ended runs' logs.
 fn evict(context: &JobContext, bytes: u64) {
     empty_trash(context);
@@ -358,7 +361,11 @@ fn evict(context: &JobContext, bytes: u64) {
             empty_trash(context);
         }
     };
-    // Stored logs go first: they count towards no tenant's share, so they must not displace other files.
+    volumes::standby_directories(context)
+        .into_iter()
+        .take_while(|_| needs_space())
+        .for_each(remove);
+    // Stored logs go next: they count towards no tenant's share, so they must not displace other files.
     logs::evict(context, needs_space);
     oldest_first(children(&context.runs.join(DOWNLOADS_DIR)))
         .into_iter()

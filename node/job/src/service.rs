@@ -317,13 +317,13 @@ impl job_backend::Jobs for Jobs {
         })
     }
 
-    fn fill(self: Arc<Self>, node: NodeId, volume: LeaseId) -> BoxFuture<'static, Option<FillView>> {
+    fn fill(self: Arc<Self>, node: NodeId, volume: LeaseId) -> JobFuture<Option<FillView>> {
         Box::pin(async move {
             if node == self.context.node {
-                return voter::fill_view(volume);
+                return Ok(voter::fill_view(volume));
             }
-            let response = voter::call(&self.context, node, 0, &Request::Fill(volume)).await;
-            serde_json::from_value(response.ok()?).ok()?
+            let response = voter::call(&self.context, node, 0, &Request::Fill(volume)).await?;
+            serde_json::from_value(response).map_err(|error| JobError::Unavailable(error.to_string()))
         })
     }
 

@@ -209,7 +209,9 @@ fn handle(context: &JobContext, from: NodeId, index: u64, request: Request) -> R
 
 /// How far this node has come with a volume's files, in the copy that has most left.
 pub(crate) fn fill_view(volume: LeaseId) -> Option<FillView> {
-    let own = fill::all().into_iter().filter(|fill| fill.origin().volume == volume);
+    let own = fill::all()
+        .into_iter()
+        .filter(|fill| fill.origin().volume == volume && fill.is_in_use());
     let slowest = own
         .filter_map(|fill| fill.progress())
         .max_by_key(|each| each.total_bytes - each.done_bytes)?;

@@ -79,24 +79,26 @@ pub(super) async fn one(api: &Api, caller: &Caller, reading: &Reading, volume: V
             .or(cause)
             .or_else(|| stopped_because(&reading.state, lease));
     }
-    view.fill = fill(api, &reading.state, volume, &view.readers).await;
+    let response = fill(api, &reading.state, volume, &view.readers).await;
+    (view.files_local, view.fill) = (response == Some(None), response.flatten());
     let stalled = view.fill.as_ref().and_then(|fill| fill.error.as_ref());
     view.warnings
         .extend(stalled.map(|error| format!("its remaining files cannot be fetched now: {error}")));
     view
 }
 
-/// Asks the node of the volume's writer, or else that of its newest reader.
-async fn fill(api: &Api, state: &State, volume: VolumeRef<'_>, readers: &[LeaseId]) -> Option<FillView> {
+/// Asks the node of the volume's writer, or else that of its newest reader. `None` without a response about a running lease.
+async fn fill(api: &Api, state: &State, volume: VolumeRef<'_>, readers: &[LeaseId]) -> Option<Option<FillView>> {
     let lease = state
         .writer_of(volume)
         .or_else(|| Some(state.leases.get(readers.last()?)?))?;
+    let lease = Some(lease).filter(|lease| lease.status == LeaseStatus::Active)?;
     let node = lease
         .nodes()
         .next()
         .filter(|node| state.status_of(*node) == NodeStatus::Ready)?;
     let asked = api.jobs().ok()?.clone().fill(node, volume.id());
-    tokio::time::timeout(FILL_TIMEOUT, asked).await.ok()?
+    tokio::time::timeout(FILL_TIMEOUT, asked).await.ok()?.ok()
 }
 
 fn build(api: &Api, caller: &Caller, reading: &Reading, usage: &Usage<'_>, volume: VolumeRef<'_>) -> VolumeView {
@@ -125,6 +127,7 @@ fn build(api: &Api, caller: &Caller, reading: &Reading, usage: &Usage<'_>, volum
         home: record.on_root.as_ref().is_some_and(|shared| shared.home),
         restart: restart(state, volume),
         fill: None,
+        files_local: false,
         node_lost: status.dirty.is_some() && state.unsaved_node(volume).is_none(),
         owner: ownership.owner.map(str::to_owned),
         shared: ownership.is_shared,

@@ -20,7 +20,7 @@ use std::time::Duration;
 use holdfast_base::share::{Party, Pool, Share, tenants_memory_mib};
 use holdfast_executor::supervisor::placeholders::table::{self, Handle, STAGES_FILE, Stage};
 use holdfast_proto::checkpoint::Shard;
-use holdfast_proto::id::TenantId;
+use holdfast_proto::id::{LeaseId, TenantId};
 use holdfast_storage::machine::State;
 use rustix::fs::OFlags;
 use tokio::sync::Notify;
@@ -34,9 +34,9 @@ use crate::placeholder::fill::DAEMON_TIMEOUT_MS;
 
 /// Files share this many locks.
 const STRIPES: usize = 64;
-/// The memory for a fill's reads, and for each of its files and extents.
+/// The memory for a fill's reads, and for each of its files and extents. A mark keeps a file's inode in the kernel.
 const BUFFER_BYTES: u64 = 32 << 20;
-const FILE_BYTES: u64 = 256;
+const FILE_BYTES: u64 = 1_280;
 const EXTENT_BYTES: u64 = 56;
 /// How long a workload may wait for data that no node supplies, before it is restarted and no longer billed.
 const STARVED_MS: u64 = 30_000;
@@ -135,7 +135,16 @@ fn fetch(file: &File) -> io::Result<()> {
     if lock(&FILLS).is_empty() {
         return Ok(());
     }
-    with_inode(file.metadata()?.ino()).try_for_each(|(fill, position)| fill.wait(position, Stage::Written))
+    let (found, is_overlay) = (
+        file.metadata()?,
+        rustix::fs::fstatfs(file)?.f_type == nix::libc::OVERLAYFS_SUPER_MAGIC,
+    );
+    for (fill, position) in with_inode(found.ino()) {
+        if is_overlay || fill.root.metadata()?.dev() == found.dev() {
+            fill.wait(position, Stage::Written)?;
+        }
+    }
+    Ok(())
 }
 
 impl Fill {
@@ -147,6 +156,21 @@ impl Fill {
     /// What it restores.
     pub fn origin(&self) -> &Origin {
         &self.origin
+    }
+
+    /// Whether a lease on this node uses its directory, or has left changes there to be saved.
+    pub fn is_in_use(&self) -> bool {
+        let (state, node, id) = (self.context.state(), self.context.node, self.origin.volume);
+        let is_private = self.directory.parent() == Some(&self.context.runs);
+        let mounts = |lease: &LeaseId| match is_private {
+            true => *lease == self.origin.lease,
+            false => state.mounted_by(*lease).any(|(_, volume)| volume.id() == id),
+        };
+        state.leases_on(node).iter().any(mounts)
+            || (!is_private
+                && state
+                    .volume_by_id(id)
+                    .is_some_and(|volume| volume.unsaved_on(node).is_some()))
     }
 
     /// `None` once every file can be read.
@@ -215,7 +239,10 @@ impl Fill {
 
     /// Tells the supervisors that a file has reached a stage.
     fn advance(&self, position: u32, stage: Stage) -> io::Result<()> {
-        let mut status = lock(&self.status);
+        self.advance_in(&mut lock(&self.status), position, stage)
+    }
+
+    fn advance_in(&self, status: &mut Status, position: u32, stage: Stage) -> io::Result<()> {
         if status.stages[position as usize] < stage {
             self.stages_file.write_all_at(&[stage as u8], position.into())?;
             status.stages[position as usize] = stage;
@@ -237,13 +264,14 @@ impl Fill {
     fn wait(&self, position: u32, stage: Stage) -> io::Result<()> {
         let began_ms = self.context.clock.boot_ms();
         // A deleted placeholder's inode number may be another file's by now.
-        while self.stage(position) < stage && self.handle(position).open(&self.root, OFlags::PATH)?.is_some() {
+        let is_ready = || (stage..Stage::Deleted).contains(&self.stage(position));
+        while !is_ready() && self.handle(position).open(&self.root, OFlags::PATH)?.is_some() {
             let waited_ms = self.context.clock.boot_ms() - began_ms;
             let failure = lock(&self.status).failure.clone();
             if let Some((_, error)) = failure.filter(|_| waited_ms > DAEMON_TIMEOUT_MS) {
                 return Err(io::Error::other(format!("cannot fetch its data: {error}")));
             }
-            if self.is_discarded() && self.stage(position) < stage {
+            if self.stage(position) == Stage::Deleted || (self.is_discarded() && !is_ready()) {
                 return Err(io::ErrorKind::NotFound.into());
             }
             self.request(position, stage);

@@ -3,7 +3,7 @@
 use std::io::ErrorKind;
 
 use holdfast_base::error::chain;
-use holdfast_proto::id::LeaseId;
+use holdfast_proto::id::{LeaseId, NodeId};
 use holdfast_proto::limits::TEXT_BYTES_MAX;
 use holdfast_proto::time::Timestamp;
 use holdfast_proto::volume::{NewSnapshot, SaveReport, VolumeAction, WorkingCopy};
@@ -24,6 +24,7 @@ const RETRY_MS: u64 = 250;
 /// A final save waits this long for memory, this often, before that counts as a failure.
 const BUSY_WAIT_MS: u64 = 5_000;
 const BUSY_WAITS_MAX: u32 = 60;
+const FILL_WAIT_MS: u64 = 3_000;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Mode {
@@ -75,6 +76,11 @@ impl Volumes {
                 true => Mode::LastResort,
             };
             let Err(error) = self.save(id, copy, mode).await else {
+                // A final save leaves a working copy dirty until its fill allows a second replica.
+                if is_final {
+                    due_ms = context.clock.boot_ms() + FILL_WAIT_MS;
+                    continue;
+                }
                 // A slow save is followed by a rest.
                 let rest_ms = self.directories.rest_ms(&self.directory(id)).max(self.interval_ms / 4);
                 (failures, due_ms) = (0, (began_ms + self.interval_ms).max(context.clock.boot_ms() + rest_ms));
@@ -151,10 +157,12 @@ impl Volumes {
             state.volume_by_id(id).ok_or(Error::Fenced)?,
             Timestamp(context.clock.wall_ms()),
         );
-        // A snapshot that only lost nodes have is saved again.
-        let current = volume
-            .head()
-            .filter(|shard| shard.holders.iter().any(|node| is_ready(&state, *node)));
+        // A snapshot that only lost nodes have is saved again. So is a last one that depends on a single other node.
+        let ready = |holders: &[NodeId]| holders.iter().filter(|node| is_ready(&state, **node)).count();
+        let needs_two = mode == Mode::Final && volume.status.dirty == Some(copy);
+        let is_enough =
+            |holders: &[NodeId]| ready(holders) > usize::from(needs_two && !holders.contains(&context.node));
+        let current = volume.head().filter(|shard| is_enough(&shard.holders));
         let (is_live, head) = (mode == Mode::Live, current.map(|shard| shard.root));
         let capture = Capture {
             directory: self.directory(id),
@@ -181,6 +189,18 @@ impl Volumes {
             true => head == Some(written.shard.root),
             false => volume.files.shards().any(|shard| shard.root == written.shard.root),
         };
+        let is_waiting = |written: &Written| {
+            written
+                .lenders
+                .as_ref()
+                .is_some_and(|lenders| needs_two && lenders.len() < 2)
+                && volume
+                    .head()
+                    .is_some_and(|head| head.root == written.shard.root && ready(&head.holders) == 1)
+        };
+        if written.as_ref().is_some_and(is_waiting) {
+            return Ok(());
+        }
         let snapshot = match written.as_ref().filter(|written| !is_known(written)) {
             Some(written) => Some(
                 self.engine
@@ -190,15 +210,18 @@ impl Volumes {
             None => None,
         };
         let (since, warning) = (state.applied.index, warning.as_deref().map(printable));
+        let is_exposed =
+            |new: &NewSnapshot| !new.shard.holders.contains(&context.node) && !is_enough(&new.shard.holders);
+        let is_final = !is_live && !(needs_two && snapshot.as_ref().is_some_and(is_exposed));
         let saved = SaveReport::Saved {
             since,
             taken,
-            is_final: !is_live,
+            is_final,
             snapshot,
             warning,
         };
         self.report(volume, copy, saved).await?;
-        if !is_live {
+        if is_final {
             // The disk lists the snapshot at once, in case the log is lost right after the stop.
             let (engine, runtime) = (self.engine.clone(), context.runtime.clone());
             let collect = move || engine.maintenance.collect(&engine.context);

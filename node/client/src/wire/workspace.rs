@@ -284,6 +284,10 @@ pub struct VolumeView {
     /// How far its lease's node has come with its files, while it fetches them. Lists omit it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fill: Option<FillView>,
+    /// That node has just confirmed that it has nothing left to fetch. Lists omit it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[schema(required = false)]
+    pub files_local: bool,
 }
 
 /// The progress of files that are fetched in the background.

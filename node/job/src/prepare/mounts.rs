@@ -111,7 +111,10 @@ impl RunRequirements {
             (false, false) => volume::shared_copy(preparation, volume, mount.snapshot, &link)?,
             (false, true) => {
                 // A plain process could rename a placeholder into its checkpoint directory, where it would count as data.
-                let may_defer = self.is_containerized || !self.request.work.requested.workload.checkpoints;
+                // A gang's outputs are merged by change times, so a fill would look like a rank's write.
+                let work = &self.request.work;
+                let may_defer =
+                    (self.is_containerized || !work.requested.workload.checkpoints) && work.members.len() == 1;
                 let source = volume::open(preparation, volume, mount.snapshot)?;
                 return volume::private_copy(preparation, run_dir, source, may_defer).map(|()| None);
             }

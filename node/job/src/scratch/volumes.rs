@@ -126,11 +126,9 @@ pub(super) fn measure(
     mounted
 }
 
-/// Standby copies first, and otherwise oldest first.
+/// Oldest first.
 pub(super) fn directories(context: &JobContext) -> Vec<PathBuf> {
-    let mut all = oldest_first(children(&context.runs.join(VOLUMES_DIR)));
-    all.sort_by_key(|directory| !is_standby(directory));
-    all
+    oldest_first(children(&context.runs.join(VOLUMES_DIR)))
 }
 
 pub(crate) fn volume_of(directory: &Path) -> Option<LeaseId> {

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::fs::{self, File};
-use std::io::{self, Write};
+use std::io::{self, Read, Write};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -31,6 +31,8 @@ use crate::tree::Dir;
 pub(super) const EARLY_FILE: &str = "early";
 /// In the working directory: lists the files that a snapshot lacks.
 const MISSING_FILE: &str = "holdfast-missing-files.txt";
+/// How much of an earlier list is kept. The workload may have put anything there.
+const NOTE_BYTES_MAX: u64 = 64 << 20;
 pub(super) const TOPS: [&str; 3] = [TOP_DIRS[0].0, TOP_DIRS[1].0, TOP_DIRS[2].0];
 
 /// How long each working copy's workload should run after a capture that paused it.
@@ -69,7 +71,9 @@ impl<'a> WorkingCopy<'a> {
             )));
         }
         let work = Dir::open(&self.directory.join(WORK_DIR), self.owners.on_host(0))?;
+        let earlier = work.read(MISSING_FILE.as_ref());
         let mut note = work.overwrite(MISSING_FILE.as_ref())?;
+        earlier.map_or(Ok(0), |earlier| io::copy(&mut earlier.take(NOTE_BYTES_MAX), &mut note))?;
         note.write_all(b"Every replica of these files was lost before they had been fetched:\n")?;
         note.write_all((names.join("\n") + "\n").as_bytes())
             .and_then(|()| note.sync_all())?;

@@ -8,13 +8,14 @@ use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, Weak};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use holdfast_base::share::Party;
 use holdfast_checkpoint::listing::Listing;
 use holdfast_checkpoint::snapshot::capture::Tree;
-use holdfast_checkpoint::snapshot::{Snapshot, cost_of, fill};
+use holdfast_checkpoint::snapshot::fill::{self, Fill};
+use holdfast_checkpoint::snapshot::{Snapshot, cost_of};
 use holdfast_proto::id::{LeaseId, TenantId};
 use holdfast_storage::machine::volume::VolumeRef;
 
@@ -99,7 +100,8 @@ pub(crate) fn keep(context: &Weak<JobContext>) {
             })
         };
         // Running workloads' files come first.
-        let is_idle = rustix::process::geteuid().is_root() && fill::all().iter().all(|fill| fill.progress().is_none());
+        let is_quiet = |fill: &Arc<Fill>| !fill.is_in_use() || fill.progress().is_none_or(|left| left.error.is_some());
+        let is_idle = rustix::process::geteuid().is_root() && fill::all().iter().all(is_quiet);
         let next = state
             .volumes()
             .filter(|volume| is_idle && is_standby_for(&context, &state, *volume))

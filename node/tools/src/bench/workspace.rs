@@ -151,7 +151,7 @@ impl Bench {
             let start_s = self.time(seconds, &["start", "copy", "--yes", "--zone", zone]).await?;
             self.record(ratio, rsync_s / start_s);
             let started_us = OsClock.boot_us();
-            while self.cluster.json(&["workspace", "show", "copy"]).await?["fill"].is_object() {
+            while self.cluster.json(&["workspace", "show", "copy"]).await?["files_local"] != true {
                 tokio::time::sleep(POLL).await;
             }
             self.record(local, start_s + seconds_since(started_us));

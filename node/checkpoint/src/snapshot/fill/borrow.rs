@@ -28,28 +28,33 @@ impl Fill {
     pub async fn lend_to(&self, writer: &mut Writer) -> Result<()> {
         let (context, origin, state) = (&self.context, &self.origin, self.context.state());
         let volume = state.volume_by_id(origin.volume).ok_or(Error::Fenced)?;
-        let mut sources = self.sources(&state);
-        match volume.status.dirty.is_some_and(|copy| copy.node == context.node) {
-            // The head's holders have the earlier changes too.
-            true => sources.reverse(),
-            // Another copy's snapshot lacks whatever has been changed there.
-            false => sources.truncate(1),
-        }
         let is_reachable = |shard: &&Shard| shard.holders.iter().any(|node| is_ready(&state, *node));
-        let Some(shard) = sources.iter().copied().find(is_reachable) else {
-            return if sources.is_empty() {
-                Ok(())
-            } else {
-                Err(Error::Read(io::Error::other(UNREACHABLE)))
-            };
+        let unreachable = || Error::Read(io::Error::other(UNREACHABLE));
+        let sources = self.sources(&state);
+        let candidates = match volume.status.dirty.is_some_and(|copy| copy.node == context.node) {
+            // The head's holders have the earlier changes too.
+            true if !sources.is_empty() => vec![sources.into_iter().rfind(is_reachable).ok_or_else(unreachable)?],
+            _ if sources.first().is_some_and(|shard| shard.root == origin.root) => vec![sources[0]],
+            // Any snapshot may lack what has been changed in another copy.
+            _ => Vec::from_iter(volume.files.shards().filter(|shard| state.is_stored(shard))),
         };
-        let fetcher = Fetcher::new(context, origin.lease, &origin.tenant, "replicate").await?;
-        let (mut files, ..) = fetcher.unlisted().tree(shard).await?;
-        writer.borrowed = files.pop().into_iter().flat_map(|data| data.chunks).collect();
-        writer.lenders.clone_from(&shard.holders);
-        writer
-            .lenders
-            .retain(|node| *node != context.node && is_ready(&state, *node));
+        let fetcher = Fetcher::new(context, origin.lease, &origin.tenant, "replicate")
+            .await?
+            .unlisted();
+        let mut least_lacking = usize::MAX;
+        for shard in candidates {
+            let shard = Some(shard).filter(is_reachable).ok_or_else(unreachable)?;
+            let (mut files, ..) = fetcher.tree(shard).await?;
+            let chunks = BTreeSet::from_iter(files.pop().into_iter().flat_map(|data| data.chunks));
+            let needed = self.placeholders.iter().flat_map(|each| &each.content.extents);
+            let lacking = needed.filter(|(_, chunk)| !chunks.contains(chunk)).count();
+            if lacking < least_lacking {
+                (least_lacking, writer.borrowed, writer.lenders) = (lacking, chunks, shard.holders.clone());
+                writer
+                    .lenders
+                    .retain(|node| *node != context.node && is_ready(&state, *node));
+            }
+        }
         Ok(())
     }
 
@@ -106,7 +111,7 @@ impl Fill {
         );
         let is_untouched = {
             let status = lock(&self.status);
-            status.stages[position as usize] < Stage::Released || status.stamps[position as usize] == Some(now.stamp)
+            status.stages[position as usize] != Stage::Released || status.stamps[position as usize] == Some(now.stamp)
         };
         let is_whole = listed.stamp.bytes == content.bytes && content.bytes_in(listed) == content.bytes;
         if is_untouched && is_whole && content.extents.iter().all(|(_, chunk)| writer.keep(*chunk)) {

@@ -3,10 +3,11 @@
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
-use std::sync::{Arc, PoisonError};
+use std::sync::{Arc, LazyLock, PoisonError};
 
 use futures_util::FutureExt as _;
 use holdfast_base::error::chain;
+use holdfast_base::share::{Party, Pool};
 use holdfast_executor::supervisor::placeholders::table::Stage;
 use rustix::fs::{self, OFlags, SeekFrom, Timespec, Timestamps, UTIME_OMIT};
 
@@ -23,6 +24,11 @@ const BACKGROUND_READS: usize = 12;
 const BACKGROUND_READS_BESIDE_REQUESTS: usize = 2;
 /// A process that has waited for a file is likely to need another within this time.
 const REQUEST_GAP_MS: u64 = 100;
+/// The reads that no process waits for, of directories in use and of the others.
+static BACKGROUND: LazyLock<[Pool; 2]> = LazyLock::new(|| {
+    let (unit, tenant_max) = ("reads of restored files", BACKGROUND_READS as u64);
+    [Pool::new(unit, 2 * tenant_max, tenant_max), Pool::new(unit, 4, 2)]
+});
 const RETRY_MS: u64 = 1_000;
 /// Bounds what is fetched again after a power cut.
 const SYNC_EVERY_MS: u64 = 60_000;
@@ -81,17 +87,27 @@ async fn drive(fill: &Arc<Fill>, fetcher: &Arc<Fetcher>) {
 
 /// Starts the reads and the release that are due. Returns the bytes that are left, and all bytes.
 fn dispatch(fill: &Arc<Fill>, fetcher: &Arc<Fetcher>, tasks: &Tasks, now_ms: u64) -> (u64, u64) {
+    let (pool, party) = (
+        &BACKGROUND[usize::from(!fill.is_in_use())],
+        Party::Tenant(fill.origin.tenant.clone()),
+    );
     let status = &mut *lock(&fill.status);
     let background = match status.requested_ms.is_some_and(|at_ms| now_ms < at_ms + REQUEST_GAP_MS) {
         true => BACKGROUND_READS_BESIDE_REQUESTS,
         false => BACKGROUND_READS,
     };
     while running(&tasks.reads) < READS_MAX {
-        let (pieces, fetcher) = (status.queue.take(running(&tasks.reads) >= background), fetcher.clone());
+        let share = (running(&tasks.reads) < background)
+            .then(|| pool.take(&party).ok())
+            .flatten();
+        let (pieces, fetcher) = (status.queue.take(share.is_none()), fetcher.clone());
         if pieces.is_empty() {
             break;
         }
-        fill.spawn(&tasks.reads, |fill| async move { fill.fetch(&fetcher, pieces).await });
+        fill.spawn(&tasks.reads, |fill| async move {
+            let _held = share;
+            fill.fetch(&fetcher, pieces).await
+        });
     }
     if running(&tasks.release) == 0 {
         let is_written = |at: &u32| status.stages[*at as usize] > Stage::Empty;
@@ -190,7 +206,10 @@ impl Fill {
 
     /// Opens a placeholder, or ends its fill if it has been deleted.
     fn open_file(&self, position: u32, flags: OFlags) -> io::Result<Option<File>> {
-        let file = self.handle(position).open(&self.root, flags)?;
+        let mut file = self.handle(position).open(&self.root, flags)?;
+        // A process may still be opening a deleted file, but no snapshot keeps its data.
+        let has_failed = lock(&self.status).failure.is_some();
+        file.take_if(|file| has_failed && fs::fstat(file).is_ok_and(|stat| stat.st_nlink == 0));
         if file.is_none() {
             self.advance(position, Stage::Deleted)?;
             lock(&self.status).queue.skip(position);
@@ -230,11 +249,11 @@ impl Fill {
             // A program cannot be executed while it is open for writing.
             drop(file);
             let mut status = lock(&self.status);
-            if pieces.iter().fold(false, |_, piece| status.queue.finish(*piece)) {
+            if status.queue.is_completed_by(pieces) {
                 status.stamps[position as usize] = (content.bytes_in(&after) == content.bytes).then_some(after.stamp);
-                drop(status);
-                self.advance(position, Stage::Written)?;
+                self.advance_in(&mut status, position, Stage::Written)?;
             }
+            pieces.iter().for_each(|piece| status.queue.finish(*piece));
         }
         Ok(())
     }
@@ -248,6 +267,9 @@ impl Fill {
         for (position, placeholder) in (0..).zip(&self.placeholders) {
             if self.stage(position) == Stage::Empty
                 && let Some(file) = self.open_file(position, OFlags::RDONLY)?
+                && let stamp = Stat::from(fs::fstat(&file)?).stamp
+                // A write sets both times alike. The workload's own `utimensat` does not, and `truncate` changes the size.
+                && (stamp.modified, stamp.bytes) == (stamp.changed, placeholder.content.bytes)
                 && fs::seek(&file, SeekFrom::Data(0)).is_ok()
             {
                 set_modified(&file, placeholder.content.modified)?;
@@ -277,7 +299,19 @@ impl Fill {
             fs::syncfs(&self.root)?;
             self.record_synced(&written)?;
         }
-        if is_complete { self.remove() } else { Ok(()) }
+        if !is_complete {
+            return Ok(());
+        }
+        // The kernel reports an IO error as a stale handle.
+        for (position, _) in (0..).zip(&stages).filter(|(_, stage)| **stage == Stage::Deleted) {
+            let found = self.handle(position).open(&self.root, OFlags::PATH)?;
+            if found.map(fs::fstat).transpose()?.is_some_and(|stat| stat.st_nlink > 0) {
+                return Err(io::Error::other(
+                    "a file could not be opened for its data; reboot the node",
+                ));
+            }
+        }
+        self.remove()
     }
 
     fn record_synced(&self, positions: &[u32]) -> io::Result<()> {

@@ -128,15 +128,21 @@ impl Queue {
         }
     }
 
-    /// Returns whether its file is now complete.
-    pub(super) fn finish(&mut self, (position, extent): Piece) -> bool {
+    /// Whether these extents of one file are all that it lacks.
+    pub(super) fn is_completed_by(&self, pieces: &[Piece]) -> bool {
+        let bytes = |(file, extent): &Piece| u64::from(self.files[*file as usize].extents[*extent as usize].0);
+        pieces
+            .first()
+            .is_some_and(|(file, _)| self.files[*file as usize].left_bytes == pieces.iter().map(bytes).sum::<u64>())
+    }
+
+    pub(super) fn finish(&mut self, (position, extent): Piece) {
         let file = &mut self.files[position as usize];
         let (bytes, state) = &mut file.extents[extent as usize];
         if std::mem::replace(state, Extent::Done) != Extent::Done {
             file.left_bytes -= u64::from(*bytes);
             self.left_bytes -= u64::from(*bytes);
         }
-        file.left_bytes == 0
     }
 
     /// Ends a file that needs no more data.
@@ -202,7 +208,10 @@ mod tests {
         assert_eq!(queue.take(false), [(0, 0)]);
         assert_eq!(queue.take(false), [(1, 0), (1, 1)]);
         assert_eq!(queue.take(false), []);
-        assert_eq!([(1, 1), (1, 0)].map(|piece| queue.finish(piece)), [false, true]);
+        assert!(!queue.is_completed_by(&[(1, 0)]));
+        queue.finish((1, 1));
+        assert!(queue.is_completed_by(&[(1, 0)]));
+        queue.finish((1, 0));
         assert_eq!(queue.bytes(), (9, 30));
     }
 }

@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex, OnceLock};
 
 use holdfast_base::share::{Party, Share};
 use holdfast_executor::supervisor::placeholders::table::{
-    DIR, FILLER_FILE, Filler, HANDLES_FILE, Handle, STAGES_FILE, Stage,
+    DIR, FILLER_FILE, Filler, HANDLES_FILE, HEADER_FILE, Handle, STAGES_FILE, Stage,
 };
 use holdfast_executor::supervisor::record;
 use holdfast_proto::checkpoint::Chunk;
@@ -25,8 +25,6 @@ use crate::lock;
 use crate::platform::unless_deleted;
 use crate::snapshot::Row;
 
-/// The [`Header`]. It is written last and deleted first.
-const HEADER_FILE: &str = "fill.json";
 /// Each placeholder's [`Content`], in rkyv.
 const CONTENTS_FILE: &str = "contents";
 

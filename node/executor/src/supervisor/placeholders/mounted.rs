@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use nix::sys::fanotify::{Fanotify, FanotifyEvent, MarkFlags, MaskFlags};
 use rustix::fs::OFlags;
 
-use super::table::{self, DIR, FILLER_FILE, Filler, HANDLES_FILE, Handle, MOUNTS_DIR, STAGES_FILE, Stage};
+use super::table::{self, DIR, FILLER_FILE, Filler, HANDLES_FILE, HEADER_FILE, Handle, MOUNTS_DIR, STAGES_FILE, Stage};
 use super::{identify, respond, unmark};
 use crate::supervisor::{clock, record};
 
@@ -64,7 +64,8 @@ impl Mounted {
         }
         let mut this = Self::default();
         for directory in directories {
-            let stages = unless_complete(File::open(directory.join(STAGES_FILE)))?;
+            let header = directory.join(HEADER_FILE).metadata();
+            let stages = unless_complete(header.and_then(|_| File::open(directory.join(STAGES_FILE))))?;
             this.tables.extend(stages.map(|stages| Table { directory, stages }));
         }
         if !this.is_empty() {

@@ -16,6 +16,8 @@ use serde::{Deserialize, Serialize};
 
 /// Beside the restored directories, until all data is there.
 pub const DIR: &str = "unfetched";
+/// In [`DIR`]: the daemon's description. It is written last and deleted first, so there is no table without it.
+pub const HEADER_FILE: &str = "fill.json";
 /// In [`DIR`]: each placeholder's [`Handle`].
 pub const HANDLES_FILE: &str = "handles";
 /// In [`DIR`]: a byte for each placeholder, which is its [`Stage`].
