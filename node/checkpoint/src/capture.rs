@@ -26,7 +26,7 @@ use crate::metadata::{self, Metadata};
 use crate::placeholder::Placeholder;
 use crate::placeholder::fill::DAEMON_TIMEOUT_MS;
 use crate::platform::LARGE_FILE_BYTES;
-use crate::platform::{Access, Kind, Stat, as_placeholder, is_intact, open_file};
+use crate::platform::{Access, Kind, Stat, as_placeholder, describe, is_intact, open_file};
 use crate::record::Origin;
 use crate::scan::format::safetensors_start;
 use crate::scan::{Entry, Saved};
@@ -34,6 +34,7 @@ use crate::stage;
 use crate::store::direct::{Direct, Location};
 use crate::store::pack::PackWriter;
 use crate::store::source::Source;
+use crate::store::verified::Content;
 use crate::store::{PACK_BYTES, PACK_CONCURRENCY, Pin, Store, batches, chunk_of};
 use crate::tree::{self, CHUNK_BYTES, CHUNK_BYTES_MAX, Extent, File};
 use crate::{layout, lock, names};
@@ -360,6 +361,15 @@ impl Capture {
             let chunk = chunk_of(&buffer[..bytes as usize]);
             fresh.extend(self.store.needs(&pin, chunk).then_some(Extent { offset, chunk }));
             chunks.push((entry, chunk));
+        }
+        // The stamp was scanned before the file was found closed, so no write can have been in progress.
+        let scanned = self.entries[pieces[0].entry].stat.stamp;
+        if let Ok(found) = file.metadata()
+            && describe(String::new(), &found).stamp == scanned
+        {
+            let hashed: Vec<_> = chunks.iter().map(|(_, chunk)| *chunk).collect();
+            let content = Content::range(pieces[0].offset, &hashed);
+            self.store.verified.record(&found, content);
         }
         let mut writer = PackWriter::new(&self.store);
         writer.append_from(&fresh, file).ok()?;

@@ -5,6 +5,8 @@ use std::io;
 
 /// Only whole blocks are shared, so data must lie at the same offset within a block in both files.
 pub(crate) const BLOCK_BYTES: u64 = 4096;
+/// Below this size, writing the data is faster than a reflink.
+pub(crate) const REFLINK_BYTES_MIN: u64 = 256 << 10;
 
 pub(crate) fn copy(from: &File, mut offset: u64, to: &File, mut at: u64, bytes: u64) -> io::Result<()> {
     let end = offset + bytes;

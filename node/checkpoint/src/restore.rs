@@ -8,7 +8,7 @@
 //! Nothing is fsynced or renamed: a run starts only if the daemon that restored it reports success.
 
 mod defer;
-mod keep;
+pub(crate) mod keep;
 pub(crate) mod prefetch;
 mod recover;
 mod shortcuts;

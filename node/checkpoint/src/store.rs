@@ -7,6 +7,7 @@ pub(crate) mod direct;
 mod file;
 pub(crate) mod pack;
 pub(crate) mod source;
+pub(crate) mod verified;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -20,6 +21,7 @@ use holdfast_transfer::manifest::digest_of;
 
 pub(crate) use self::file::StoredFile;
 use self::pack::PackWriter;
+use self::verified::{Content, Verified};
 use crate::error::{Error, Result};
 use crate::{lock, reflink};
 
@@ -112,6 +114,7 @@ pub(crate) struct Store {
     index: Mutex<Index>,
     sources: Mutex<Vec<Weak<source::Source>>>,
     direct: Mutex<Vec<Weak<direct::Direct>>>,
+    pub(crate) verified: Verified,
 }
 
 fn pack_id(name: &str) -> Option<u32> {
@@ -136,6 +139,7 @@ impl Store {
             index: Mutex::default(),
             sources: Mutex::default(),
             direct: Mutex::default(),
+            verified: Verified::default(),
         };
         // In order, so that a repaired chunk replaces its corrupt copy in an older pack.
         for name in store.names()? {
@@ -241,13 +245,34 @@ impl Store {
     }
 
     /// Copies chunks into a file, unverified. `None` if they have to be written in the ordinary way.
-    pub(crate) fn reflink(&self, chunks: &[Chunk], to: &std::fs::File, mut at: u64) -> Option<()> {
+    pub(crate) fn reflink(&self, chunks: &[Chunk], to: &std::fs::File, at: u64) -> Option<()> {
+        self.reflink_if(chunks, to, at, |_, _| true)
+    }
+
+    /// As [`Self::reflink`], but only from packs that need no hashing. After `None`, the range's content is undefined.
+    pub(crate) fn reflink_verified(&self, chunks: &[Chunk], to: &std::fs::File, at: u64, now_ms: u64) -> Option<()> {
+        self.reflink_if(chunks, to, at, |id, pack| {
+            pack.metadata()
+                .is_ok_and(|found| self.verified.has(&found, Content::Pack(id), now_ms))
+        })
+    }
+
+    fn reflink_if(
+        &self,
+        chunks: &[Chunk],
+        to: &std::fs::File,
+        mut at: u64,
+        is_usable: impl Fn(u32, &std::fs::File) -> bool,
+    ) -> Option<()> {
         let locate = |chunk: &Chunk| Some((*lock(&self.index).chunks.get(chunk)?, chunk.bytes));
         let places: Vec<_> = chunks.iter().map(locate).collect::<Option<_>>()?;
         for run in places.chunk_by(|((pack, offset), bytes), (next, _)| (*pack, offset + bytes) == *next) {
-            let ((pack, offset), bytes) = (run[0].0, run.iter().map(|(_, bytes)| u64::from(*bytes)).sum());
-            let pack = self.disk.open(&self.pack_path(pack), Open::Read).ok()?;
-            reflink::copy(pack.native()?, offset.into(), to, at, bytes).ok()?;
+            let ((id, offset), bytes) = (run[0].0, run.iter().map(|(_, bytes)| u64::from(*bytes)).sum());
+            let pack = self.disk.open(&self.pack_path(id), Open::Read).ok()?;
+            let pack = pack.native().filter(|pack| is_usable(id, pack))?;
+            reflink::copy(pack, offset.into(), to, at, bytes).ok()?;
+            // It may have been written to during the copy.
+            is_usable(id, pack).then_some(())?;
             at += bytes;
         }
         Some(())

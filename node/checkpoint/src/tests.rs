@@ -2,6 +2,7 @@
 
 mod moment;
 mod rig;
+mod verified;
 
 use std::fs;
 use std::path::PathBuf;

@@ -16,8 +16,9 @@ use crate::context::Context;
 use crate::fetch::READ_CONCURRENCY;
 use crate::placeholder::{Description, Placeholder};
 use crate::platform::{at_entry, describe, open_beneath};
-use crate::store::{PACK_BYTES, batches, chunk_of, total};
-use crate::tree::{self, CHUNK_BYTES_MAX, Extent};
+use crate::store::verified::Content;
+use crate::store::{PACK_BYTES, Store, batches, chunk_of, total};
+use crate::tree::{self, CHUNK_BYTES_MAX, Extent, chunks_of};
 
 /// The last launched run of a lease on this node, if all its processes have ended. Blocks.
 pub(super) fn last_run(context: &Context, lease: LeaseId) -> Option<PathBuf> {
@@ -31,7 +32,7 @@ pub(super) fn last_run(context: &Context, lease: LeaseId) -> Option<PathBuf> {
 }
 
 /// Returns the change stamp of a file in `run`, if its content matches the checkpoint exactly.
-pub(super) async fn verify(context: &Context, run: &Path, wanted: &tree::File) -> Option<u64> {
+pub(crate) async fn verify(context: &Context, store: &Store, run: &Path, wanted: &tree::File) -> Option<u64> {
     let (directory, path) = (run.join(CHECKPOINTS_DIR), wanted.path.clone());
     let open = move || open_beneath(&directory, &path).and_then(|file| Ok((file.metadata()?, Arc::new(file))));
     let (found, file) = context.runtime.blocking(open).await.ok()?;
@@ -49,8 +50,14 @@ pub(super) async fn verify(context: &Context, run: &Path, wanted: &tree::File) -
             })
         })
     };
-    let parts = batches(tree::extents(wanted.chunks.clone()), PACK_BYTES, |extent| {
+    // A capture has hashed the same ranges.
+    let mut parts = batches(tree::extents(wanted.chunks.clone()), PACK_BYTES, |extent| {
         extent.chunk.bytes
+    });
+    let now_ms = context.clock.wall_ms();
+    parts.retain(|extents| {
+        let content = Content::range(extents[0].offset, &chunks_of(extents));
+        !store.verified.has(&found, content, now_ms)
     });
     let is_intact = stream::iter(parts)
         .map(check)

@@ -53,7 +53,7 @@ impl Shortcuts {
             let (shortcut, own) = if can_defer && deferred.contains(&merged.file.path) {
                 (Shortcut::Defer, defer::is_own(layout, merged, rank_and_count))
             } else if let Some(last) = &last
-                && let Some(stamp) = keep::verify(context, last, &merged.file).await
+                && let Some(stamp) = keep::verify(context, &fetcher.store, last, &merged.file).await
             {
                 (Shortcut::Reuse(last.clone(), stamp), false)
             } else {

@@ -5,21 +5,23 @@
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::{Duration, SystemTime};
 
 use holdfast_proto::checkpoint::Chunk;
 use holdfast_proto::id::Digest;
 use holdfast_storage::disk::{DiskFile, Open};
 
 use super::Store;
+use super::verified::Content;
 use crate::error::{Error, Result};
 use crate::extent::{Extent, chunks_of};
 use crate::lock;
-use crate::reflink::{self, BLOCK_BYTES};
+use crate::reflink::{self, BLOCK_BYTES, REFLINK_BYTES_MIN};
 
 const MAGIC: &[u8; 4] = b"HFP1";
 const ROW_BYTES: usize = 36;
-/// Less data than this is not worth the padding.
-const ALIGNED_BYTES_MIN: u64 = 256 << 10;
+/// More than the granularity of any file system's timestamps.
+const BACKDATE: Duration = Duration::from_secs(3);
 
 /// Each row is a digest and a little-endian u32 length.
 pub(crate) fn encode_table(chunks: &[Chunk]) -> Vec<u8> {
@@ -56,6 +58,12 @@ pub(super) fn read_table(file: &dyn DiskFile) -> io::Result<Vec<Chunk>> {
         .unwrap_or_default())
 }
 
+/// Sets a file's modification time back and returns it, so that even a write within the same clock tick changes it.
+fn backdate(file: &std::fs::File) -> io::Result<SystemTime> {
+    file.set_modified(file.metadata()?.modified()? - BACKDATE)?;
+    file.metadata()?.modified()
+}
+
 /// Writes one pack. Dropping it unsealed discards the data.
 pub(crate) struct PackWriter {
     store: Arc<Store>,
@@ -63,6 +71,8 @@ pub(crate) struct PackWriter {
     file: Option<Arc<dyn DiskFile>>,
     chunks: Vec<Chunk>,
     bytes: u64,
+    /// All data was written from the buffers in which it was hashed.
+    is_verified: bool,
 }
 
 impl PackWriter {
@@ -75,6 +85,7 @@ impl PackWriter {
             file: None,
             chunks: Vec::new(),
             bytes: 0,
+            is_verified: true,
         }
     }
 
@@ -94,7 +105,7 @@ impl PackWriter {
     /// Adds a chunk of zeros, so that data from this offset of a file can share its blocks with that file.
     fn align(&mut self, offset: u64, bytes: u64) -> Result<()> {
         let gap = offset.wrapping_sub(self.bytes) % BLOCK_BYTES;
-        if gap == 0 || bytes < ALIGNED_BYTES_MIN {
+        if gap == 0 || bytes < REFLINK_BYTES_MIN {
             return Ok(());
         }
         let zeros = vec![0; gap as usize];
@@ -115,6 +126,7 @@ impl PackWriter {
 
     /// Appends chunks straight from their file. The caller checks that it has not changed since they were hashed.
     pub(crate) fn append_from(&mut self, extents: &[Extent], source: &std::fs::File) -> Result<()> {
+        self.is_verified = false;
         for run in extents.chunk_by(Extent::precedes) {
             let (chunks, file) = (chunks_of(run), self.file()?);
             let bytes = super::total(&chunks);
@@ -150,11 +162,22 @@ impl PackWriter {
         ]
         .concat();
         let (disk, path) = (&self.store.disk, self.store.pack_path(self.id));
-        file.write_at(&trailer, self.bytes)
-            .and_then(|()| file.sync_data())
+        file.write_at(&trailer, self.bytes).map_err(Error::at(&path))?;
+        let verified = file
+            .native()
+            .filter(|_| self.is_verified && self.bytes >= REFLINK_BYTES_MIN)
+            .and_then(|file| Some((file, backdate(file).ok()?)));
+        file.sync_data()
             .and_then(|()| disk.rename(&self.path(), &path))
             .and_then(|()| disk.sync_dir(&self.store.directory))
             .map_err(Error::at(&path))?;
+        // Only now, because the rename changes the ctime.
+        if let Some((file, modified)) = verified
+            && let Ok(found) = file.metadata()
+            && found.modified().is_ok_and(|now| now == modified)
+        {
+            self.store.verified.record(&found, Content::Pack(self.id));
+        }
         lock(&self.store.index).add(self.id, &self.chunks);
         self.file = None;
         Ok(())

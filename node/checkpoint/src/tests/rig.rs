@@ -150,11 +150,11 @@ impl Rig {
             fabric: Fabric::default(),
             state: Arc::new(Mutex::new(state)),
         };
-        *lock(&rig.wire.sender) = Some(rig.engine(1, Arc::new(RealDisk)));
+        *lock(&rig.wire.sender) = Some(rig.engine(1, Arc::new(RealDisk), "data"));
         rig
     }
 
-    fn engine(&self, node: u64, disk: Arc<dyn Disk>) -> Arc<Engine> {
+    fn engine(&self, node: u64, disk: Arc<dyn Disk>, data: &str) -> Arc<Engine> {
         let (state, wire) = (self.state.clone(), Arc::new(ToSender(self.wire.clone())));
         Engine::new(Setup {
             node: NodeId(node),
@@ -167,7 +167,7 @@ impl Rig {
             platform: Arc::new(Linux),
             verbs: Some(Arc::new(self.fabric.clone())),
             runtime: runtime(),
-            stores: self.path("data/checkpoints/chunks"),
+            stores: self.path(data).join("checkpoints/chunks"),
             runs: self.path("runs"),
         })
     }
@@ -178,7 +178,11 @@ impl Rig {
 
     /// A newly started daemon.
     pub(super) fn receiver(&self) -> Arc<Engine> {
-        self.engine(2, Arc::new(self.disk.clone()))
+        self.engine(2, Arc::new(self.disk.clone()), "data")
+    }
+
+    pub(super) fn real_receiver(&self) -> Arc<Engine> {
+        self.engine(2, Arc::new(RealDisk), "receiver")
     }
 
     pub(super) fn path(&self, path: &str) -> PathBuf {
