@@ -338,8 +338,7 @@ impl Group {
         set("cpu", limits.cpu_millis, &|cgroup, millis| {
             let quota = millis.saturating_mul(CPU_PERIOD_US / 1_000).max(CPU_QUOTA_MIN_US);
             match cgroup.version {
-                Version::V1 => fs::write(cgroup.dir.join("cpu.cfs_period_us"), CPU_PERIOD_US.to_string())
-                    .and_then(|()| fs::write(cgroup.dir.join("cpu.cfs_quota_us"), quota.to_string())),
+                Version::V1 => fs::write(cgroup.dir.join("cpu.cfs_quota_us"), quota.to_string()),
                 Version::V2 => fs::write(cgroup.dir.join("cpu.max"), format!("{quota} {CPU_PERIOD_US}")),
             }
         });
@@ -377,7 +376,7 @@ fn host_tasks_max() -> u64 {
     limit("pid_max").min(limit("threads-max"))
 }
 
-/// The kernel's default bandwidth period.
+/// The bandwidth period of every new cgroup.
 const CPU_PERIOD_US: u64 = 100_000;
 /// The kernel rejects quotas below a millisecond.
 const CPU_QUOTA_MIN_US: u64 = 1_000;

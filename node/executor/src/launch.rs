@@ -3,31 +3,45 @@
 //! A launch blocks, so the executor gives each one a thread. It is idempotent, even across a crash: a run's directory
 //! can be claimed only once, and a repeated launch attaches to the result of the first.
 
+use std::collections::BTreeMap;
+use std::ffi::OsStr;
 use std::fs::{self, DirBuilder, File};
 use std::io;
 use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use std::sync::{Arc, Mutex, PoisonError};
 
 use holdfast_storage::planted;
 
 use crate::assignment::RUN_DIR_PREFIX;
 use crate::attach::{AttachError, AttachOutcome, attach};
 use crate::cgroup::delegation;
-use crate::supervisor::record;
+use crate::supervisor::fork_server::{self, ForkServer};
 use crate::supervisor::record::{CLAIM_FILE, SPEC_FILE};
 use crate::supervisor::spec::{Spec, SpecError};
+use crate::supervisor::{clock, record};
 
 /// Receives the supervisor's standard error.
 const LOG_FILE: &str = "supervisor.log";
 /// Characters of that log to include in an error.
 const LOG_EXCERPT_CHARS: usize = 2_000;
+/// Launches this close together share a fork server. Less than its idle timeout, so that no request meets its exit.
+const BURST_GAP_MS: u64 = fork_server::IDLE_MS as u64 / 2;
+
+#[derive(Debug, Default)]
+struct Burst {
+    last_ms: u64,
+    server: Option<Arc<ForkServer>>,
+}
 
 /// Launches supervisors, each in a subdirectory of the executor's directory.
 #[derive(Debug, Clone)]
 pub struct Launcher {
     program: PathBuf,
     dir: PathBuf,
+    /// By the command of their server.
+    bursts: Arc<Mutex<BTreeMap<String, Burst>>>,
 }
 
 /// Why no supervisor was started.
@@ -58,6 +72,7 @@ impl Launcher {
         Ok(Self {
             program,
             dir: fs::canonicalize(dir)?,
+            bursts: Arc::default(),
         })
     }
 
@@ -88,25 +103,60 @@ impl Launcher {
         attach(&dir).map_err(LaunchError::Attach)
     }
 
-    fn start(&self, dir: &Path) -> Result<(), LaunchError> {
-        let log_path = dir.join(LOG_FILE);
-        let stderr = File::create(&log_path).map_err(|error| LaunchError::Folder(dir.to_owned(), error))?;
+    /// The command `holdfast supervise ARGUMENT`.
+    fn command(&self, argument: impl AsRef<OsStr>) -> io::Result<Command> {
         let mut command = Command::new(&self.program);
         command
             .arg("supervise")
-            .arg(dir)
+            .arg(argument)
             .env_clear()
             // Passes on the bug that a test has injected, if any.
             .envs(planted::chosen().map(|plant| (planted::VARIABLE, plant.name())))
             .current_dir("/")
             .stdin(Stdio::null())
-            .stdout(Stdio::null())
-            .stderr(stderr);
-        let status = delegation::assign(&mut command)
-            .and_then(|_| command.status())
-            .map_err(|error| LaunchError::Program(self.program.clone(), error))?;
+            .stdout(Stdio::null());
+        delegation::assign(&mut command)?;
+        Ok(command)
+    }
+
+    /// Starts a supervisor through a fork server, if this launch closely follows a similar one. Returns whether it became
+    /// ready, or `None` if none was started.
+    fn fork(&self, dir: &Path, stderr: &File) -> Option<bool> {
+        let command = self.command(fork_server::placeholder(dir)).ok()?;
+        let bursts = || self.bursts.lock().unwrap_or_else(PoisonError::into_inner);
+        // The environment names the cgroup, which can change.
+        let (key, now_ms) = (format!("{command:?}"), clock::boot_ms());
+        let server = {
+            let mut bursts = bursts();
+            bursts.retain(|_, burst| now_ms < burst.last_ms + BURST_GAP_MS);
+            let is_first = !bursts.contains_key(&key);
+            let burst = bursts.entry(key.clone()).or_default();
+            burst.last_ms = now_ms;
+            if !is_first && burst.server.is_none() {
+                burst.server = ForkServer::spawn(command).ok().map(Arc::new);
+            }
+            burst.server.clone()?
+        };
+        // The server may have been killed, or the binary replaced by a release without one.
+        server
+            .start(dir, stderr)
+            .inspect_err(|_| drop(bursts().remove(&key)))
+            .ok()
+    }
+
+    fn start(&self, dir: &Path) -> Result<(), LaunchError> {
+        let log_path = dir.join(LOG_FILE);
+        let stderr = File::create(&log_path).map_err(|error| LaunchError::Folder(dir.to_owned(), error))?;
+        let (is_ready, status) = match self.fork(dir, &stderr) {
+            Some(is_ready) => (is_ready, "it exited without a message".to_owned()),
+            None => self
+                .command(dir)
+                .and_then(|mut command| command.stderr(stderr).status())
+                .map(|status| (status.success(), status.to_string()))
+                .map_err(|error| LaunchError::Program(self.program.clone(), error))?,
+        };
         // A supervisor that wrote its identity may have run the workload before dying. `attach` determines that.
-        if status.success() || dir.join(CLAIM_FILE).exists() && record_exists(dir) {
+        if is_ready || dir.join(CLAIM_FILE).exists() && record_exists(dir) {
             return Ok(());
         }
         let mut text = fs::read_to_string(&log_path).unwrap_or_default();
@@ -114,7 +164,7 @@ impl Launcher {
             text = text.chars().take(LOG_EXCERPT_CHARS).collect();
         }
         Err(LaunchError::GaveUp(if text.is_empty() {
-            status.to_string()
+            status
         } else {
             text.trim().to_owned()
         }))

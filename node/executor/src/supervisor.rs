@@ -29,6 +29,7 @@ pub(crate) mod container;
 pub mod control;
 mod error;
 pub(crate) mod expiry_signal;
+pub(crate) mod fork_server;
 mod guard;
 mod hold;
 mod identity;
@@ -96,7 +97,12 @@ const SIGNALS: [Signal; 5] = [
 /// Entry point of `holdfast supervise DIRECTORY`. It forks: the parent returns once the program has started or its
 /// failure is recorded, and the detached supervisor returns when the run has ended.
 pub fn supervise(dir: &Path) -> ExitCode {
-    match start(dir) {
+    supervise_with(dir, None)
+}
+
+/// With a `ready_pipe`, this process is already a fork and becomes the supervisor itself.
+fn supervise_with(dir: &Path, ready_pipe: Option<File>) -> ExitCode {
+    match start(dir, ready_pipe) {
         Ok(code) => code,
         Err(error) => {
             let mut text = format!("supervise {}: {error}", dir.display());
@@ -111,7 +117,7 @@ pub fn supervise(dir: &Path) -> ExitCode {
     }
 }
 
-fn start(dir: &Path) -> Result<ExitCode, SuperviseError> {
+fn start(dir: &Path, ready_pipe: Option<File>) -> Result<ExitCode, SuperviseError> {
     let mut spec: Spec = record::read(dir, record::SPEC_FILE)
         .map_err(SuperviseError::ReadSpec)?
         .ok_or(SuperviseError::NoSpec)?;
@@ -122,23 +128,25 @@ fn start(dir: &Path) -> Result<ExitCode, SuperviseError> {
         .create_new(true)
         .open(dir.join(record::CLAIM_FILE))
         .map_err(SuperviseError::Claimed)?;
+    let run = |ready_pipe| {
+        rlimits::raise();
+        crate::priority::lock_code();
+        Supervisor::prepare(dir, spec, setup, ready_pipe)?.run();
+        Ok(ExitCode::SUCCESS)
+    };
+    if let Some(ready_pipe) = ready_pipe {
+        return run(ready_pipe);
+    }
     let (mut ready, ready_pipe) = process::pipe(OFlag::empty()).map_err(system("create a pipe"))?;
     match process::fork_self().map_err(|error| SuperviseError::System("fork", error.into()))? {
         ForkSide::Parent(_) => {
             drop(ready_pipe);
-            let has_started = ready.read_exact(&mut [0]).is_ok();
-            Ok(if has_started {
-                ExitCode::SUCCESS
-            } else {
-                ExitCode::FAILURE
-            })
+            let started = ready.read_exact(&mut [0]);
+            Ok(started.map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS))
         }
         ForkSide::Child => {
             drop(ready);
-            rlimits::raise();
-            crate::priority::lock_code();
-            Supervisor::prepare(dir, spec, setup, ready_pipe)?.run();
-            Ok(ExitCode::SUCCESS)
+            run(ready_pipe)
         }
     }
 }

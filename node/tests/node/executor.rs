@@ -29,6 +29,7 @@ use holdfast_executor::{isolation, procfs};
 use holdfast_proto::placement::Exit;
 use rustix::process::Signal;
 
+mod burst;
 mod freeze;
 mod grace;
 mod launch;

@@ -77,7 +77,8 @@ impl Supervisor {
         }
         if self.guard_gone && self.tree.is_empty() {
             self.lifecycle.emptied();
-        } else {
+        } else if self.sweep_backoff_ms > 0 {
+            // The first round has just been sent, by `Action::Kill`.
             self.tree.kill();
         }
     }
