@@ -9,6 +9,9 @@ use super::termination::{Termination, main_process};
 use super::{Supervisor, clock};
 use crate::cgroup::delegation::STOP_SIGNAL;
 
+/// The usual time for the kernel to tear down the guard's namespaces on a busy host.
+const NAMESPACE_EXIT_MS: u8 = 50;
+
 impl Supervisor {
     pub(super) fn take_signals(&mut self) {
         while let Ok(Some(signal)) = self.signals.read_signal() {
@@ -77,8 +80,10 @@ impl Supervisor {
         }
         if self.guard_gone && self.tree.is_empty() {
             self.lifecycle.emptied();
-        } else if self.sweep_backoff_ms > 0 {
-            // The first round has just been sent, by `Action::Kill`.
+        } else if self.sweep_backoff_ms == 0 && self.tree.namespaced && !self.guard_gone {
+            // The first round has just been sent, and the kernel kills the rest. SIGCHLD ends this wait.
+            self.sweep_backoff_ms = NAMESPACE_EXIT_MS;
+        } else {
             self.tree.kill();
         }
     }
