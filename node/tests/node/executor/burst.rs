@@ -34,7 +34,7 @@ fn wrap(fixture: &mut Fixture, prologue: &str) {
 fn forked_supervisors_look_like_any_other_and_outlive_their_server() {
     let mut fixture = Fixture::new();
     wrap(&mut fixture, "case $2 in -*) echo $$ >>servers; esac");
-    let script = "readlink /proc/self/fd/0; ls /proc/self/fd; exec sleep 1000";
+    let script = "readlink /proc/self/fd/0; ls /proc/self/fd; echo end; exec sleep 1000";
     let supervisors = burst(&fixture, script);
     let servers = fs::read_to_string(fixture.file("servers")).unwrap();
     for server in servers.lines().map(|pid| pid.parse().unwrap()) {
@@ -42,19 +42,21 @@ fn forked_supervisors_look_like_any_other_and_outlive_their_server() {
     }
     let found = find_orphans(fixture.launcher.dir(), "no-such-cgroup", &BTreeSet::new());
     assert_eq!(found.len(), supervisors.len());
+    let mut outputs = BTreeSet::new();
     for mut supervisor in supervisors {
         let dir = supervisor.dir().to_str().unwrap();
         assert_eq!(arguments(supervisor.identity().pid)[1..], ["supervise", dir]);
         let run = supervisor.run().to_owned();
-        let output = wait_until("the output", || {
-            Some(fixture.output(&run)).filter(|output| output.lines().count() >= 5)
-        });
-        // The last descriptor is the directory that `ls` reads.
-        assert_eq!(output, "/dev/null\n0\n1\n2\n3\n");
+        outputs.insert(wait_until("the output", || {
+            Some(fixture.output(&run)).filter(|output| output.ends_with("end\n"))
+        }));
         assert_eq!(supervisor.send(None).unwrap().phase, Phase::Running);
         let _ = supervisor.send(Some(RunRequest::Kill));
         fixture.exit(&run);
     }
+    // The first launch uses no server, so the others have inherited no descriptor from one.
+    assert_eq!(outputs.len(), 1, "{outputs:?}");
+    assert!(outputs.first().unwrap().starts_with("/dev/null\n"));
     fixture.wait_for_nothing_left();
 }
 
