@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
@@ -29,23 +29,19 @@ use crate::lock;
 use crate::scratch::volumes::{OWNERS_FILE, is_standby_for, standby_directories, standby_directory};
 use crate::scratch::{self, Disk, storage};
 
-/// The tenant and the root of the snapshot in a copy. It is absent during an update.
+/// The root of the snapshot in a copy. It is absent during an update.
 const SNAPSHOT_FILE: &str = "snapshot";
 const AGE_MAX: Duration = Duration::from_secs(7 * 86_400);
 const CHECK_EVERY: Duration = Duration::from_secs(2);
-/// Updates take at most a tenth of the time, and one is at most this far behind.
+/// While a volume is written, its updates take a tenth of the time, or else are this far apart.
 const REST_PER_UPDATE: u64 = 10;
 const REST_MS_MAX: u64 = 10 * 60_000;
 
 /// Orders the start of an update and a takeover.
 static CLAIM: Mutex<()> = Mutex::new(());
 
-fn label(tenant: &TenantId, shard: &holdfast_proto::checkpoint::Shard) -> String {
-    format!("{tenant} {}", shard.root.digest)
-}
-
-/// Returns the label of a copy that may be reused.
-fn label_of(directory: &Path, owners: Owners) -> Option<String> {
+/// Returns the root of the snapshot in a copy that may be reused.
+fn root_of(directory: &Path, owners: Owners) -> Option<String> {
     let age = directory
         .join(VOLATILE_FILE)
         .metadata()
@@ -57,27 +53,25 @@ fn label_of(directory: &Path, owners: Owners) -> Option<String> {
     is_usable.then(|| fs::read_to_string(directory.join(SNAPSHOT_FILE)).ok())?
 }
 
-/// Moves a volume's standby copy to `target`, or else one with the same files, as a fork has. Returns whether there was one.
-pub(super) fn take(
-    context: &JobContext,
-    tenant: &TenantId,
-    volume: LeaseId,
-    snapshot: &Snapshot,
-    target: &Path,
-) -> bool {
-    let (owners, wanted) = (Owners::of(context, tenant), label(tenant, &snapshot.shard));
+/// Moves a volume's standby copy to `target`, or else that of a volume with the same snapshot, such as a fork's original.
+/// Returns whether there was one.
+pub(super) fn take(context: &JobContext, tenant: &TenantId, id: LeaseId, snapshot: &Snapshot, target: &Path) -> bool {
+    let (state, owners) = ((context.state)(), Owners::of(context, tenant));
+    let related = state.volumes().filter(|volume| {
+        volume.name.tenant == *tenant && volume.files.shards().any(|shard| shard.root == snapshot.shard.root)
+    });
+    let mut copies = std::iter::once(id)
+        .chain(related.map(VolumeRef::id))
+        .map(|id| standby_directory(context, id));
     let (_claim, _eviction) = (lock(&CLAIM), lock(&EVICTION));
-    let own = Some(standby_directory(context, volume)).filter(|own| label_of(own, owners).is_some());
-    let is_same = |other: &PathBuf| label_of(other, owners).as_ref() == Some(&wanted);
-    own.or_else(|| standby_directories(context).into_iter().find(is_same))
-        .is_some_and(|copy| {
-            storage::invalidate_size(&copy);
-            // It is not complete until it has been brought up to date.
-            [OWNERS_FILE, SNAPSHOT_FILE]
-                .iter()
-                .all(|name| fs::remove_file(copy.join(name)).is_ok())
-                && fs::rename(copy, target).is_ok()
-        })
+    copies.find(|copy| root_of(copy, owners).is_some()).is_some_and(|copy| {
+        storage::invalidate_size(&copy);
+        // It is not complete until it has been brought up to date.
+        [OWNERS_FILE, SNAPSHOT_FILE]
+            .iter()
+            .all(|name| fs::remove_file(copy.join(name)).is_ok())
+            && fs::rename(copy, target).is_ok()
+    })
 }
 
 /// Updates the copies. Ends with the node.
@@ -90,13 +84,12 @@ pub(crate) fn keep(context: &Weak<JobContext>) {
             let directory = standby_directory(&context, volume.id());
             let is_resting = due_ms
                 .get(&volume.id())
-                .is_some_and(|(_, has_failed)| *has_failed || directory.exists());
+                .is_some_and(|(_, has_failed)| *has_failed || (directory.exists() && volume.status.dirty.is_some()));
             let head = volume
                 .head()
                 .filter(|head| head.bytes >= DEFERRED_BYTES_MIN && !is_resting);
             head.is_some_and(|head| {
-                let label_now = label_of(&directory, Owners::of(&context, &volume.name.tenant));
-                label_now != Some(label(&volume.name.tenant, head))
+                root_of(&directory, Owners::of(&context, &volume.name.tenant)) != Some(head.root.digest.to_string())
             })
         };
         // Running workloads' files come first.
@@ -155,7 +148,7 @@ fn update(context: &JobContext, volume: VolumeRef<'_>) -> io::Result<()> {
     )?;
     let is_reused = {
         let _claim = lock(&CLAIM);
-        label_of(directory, owners).is_some() && fs::remove_file(directory.join(SNAPSHOT_FILE)).is_ok()
+        root_of(directory, owners).is_some() && fs::remove_file(directory.join(SNAPSHOT_FILE)).is_ok()
     };
     let kept = match is_reused {
         true => reuse::prune(directory, tenant, owners, &snapshot.rows)?,
@@ -175,5 +168,5 @@ fn update(context: &JobContext, volume: VolumeRef<'_>) -> io::Result<()> {
     index::save(directory, Tree::restored(&listing, &snapshot.rows))?;
     holdfast_executor::supervisor::record::write_atomic(directory, OWNERS_FILE, &owners)?;
     storage::invalidate_size(directory);
-    fs::write(directory.join(SNAPSHOT_FILE), label(tenant, &snapshot.shard))
+    fs::write(directory.join(SNAPSHOT_FILE), snapshot.shard.root.digest.to_string())
 }

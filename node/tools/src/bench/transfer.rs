@@ -15,10 +15,10 @@ use procfs::process::Process;
 use serde_json::{Value, json};
 
 use super::{BenchError, cpu_us};
-use crate::demo::{ready, three_zones};
-use crate::local::LocalCluster;
+use crate::demo::ready;
 use crate::local::lab::Lab;
 use crate::local::lab::wan::{MBIT_PER_S, Wan};
+use crate::local::{LocalCluster, LocalSpec};
 use crate::output::print_line;
 
 const MIB: u64 = 1 << 20;
@@ -132,20 +132,18 @@ struct Job {
 
 impl Job {
     async fn start(program: &Path, lab: Option<Lab>) -> Result<Self> {
-        let specs = three_zones();
+        // With one GPU model, a restart goes to the node that has the replica.
+        let specs = ["a", "b", "c"].map(|zone| LocalSpec::new(&format!("{zone}1"), zone, "8xh100"));
         let cluster = LocalCluster::start_in(program, &specs, lab).await?;
         ready(&cluster).await?;
-        let models: Vec<_> = specs
-            .iter()
-            .map(|spec| spec.simulate.trim_start_matches("8x"))
-            .collect();
-        let (shape, scratch) = (format!("1x({})", models.join("|")), cluster.path().to_string_lossy());
+        let scratch = cluster.path().to_string_lossy();
         // $HOLDFAST_CHECKPOINT_DIR exists only in the mount namespace of the workload.
         let script = r#"ln -s "${HOLDFAST_NOTICE_FILE%/*/*}/checkpoints" "$0/epoch-$HOLDFAST_EPOCH"; exec sleep 7200"#;
         cluster
             .json(&[
                 "lease",
-                &shape,
+                "1xh100",
+                "--prefer=zone:a=1000",
                 "--for",
                 "2h",
                 "-y",

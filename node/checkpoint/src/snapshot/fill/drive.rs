@@ -9,6 +9,8 @@ use futures_util::FutureExt as _;
 use holdfast_base::error::chain;
 use holdfast_base::share::{Party, Pool};
 use holdfast_executor::supervisor::placeholders::table::Stage;
+use holdfast_proto::lease::LeaseStatus;
+use holdfast_storage::machine::State;
 use rustix::fs::{self, OFlags, SeekFrom, Timespec, Timestamps, UTIME_OMIT};
 
 use super::queue::Piece;
@@ -24,10 +26,10 @@ const BACKGROUND_READS: usize = 12;
 const BACKGROUND_READS_BESIDE_REQUESTS: usize = 2;
 /// A process that has waited for a file is likely to need another within this time.
 const REQUEST_GAP_MS: u64 = 100;
-/// The reads that no process waits for, of directories in use and of the others.
+/// The reads that no process waits for, of running workloads' directories and of the others.
 static BACKGROUND: LazyLock<[Pool; 2]> = LazyLock::new(|| {
     let (unit, tenant_max) = ("reads of restored files", BACKGROUND_READS as u64);
-    [Pool::new(unit, 2 * tenant_max, tenant_max), Pool::new(unit, 4, 2)]
+    [Pool::new(unit, 2 * tenant_max, tenant_max), Pool::new(unit, 4, 1)]
 });
 const RETRY_MS: u64 = 1_000;
 /// Bounds what is fetched again after a power cut.
@@ -87,8 +89,14 @@ async fn drive(fill: &Arc<Fill>, fetcher: &Arc<Fetcher>) {
 
 /// Starts the reads and the release that are due. Returns the bytes that are left, and all bytes.
 fn dispatch(fill: &Arc<Fill>, fetcher: &Arc<Fetcher>, tasks: &Tasks, now_ms: u64) -> (u64, u64) {
+    // A start that is still being prepared may need the link for its image.
+    let is_preparing = |state: &State| {
+        let lease = state.leases.get(&fill.origin.lease);
+        lease.is_some_and(|lease| lease.status == LeaseStatus::Placed)
+    };
+    let is_urgent = fill.is_in_use() && !is_preparing(&fill.context.state());
     let (pool, party) = (
-        &BACKGROUND[usize::from(!fill.is_in_use())],
+        &BACKGROUND[usize::from(!is_urgent)],
         Party::Tenant(fill.origin.tenant.clone()),
     );
     let status = &mut *lock(&fill.status);
