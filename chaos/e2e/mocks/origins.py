@@ -55,7 +55,12 @@ class Handler(BaseHTTPRequestHandler):
         for name, value in {**headers, "Content-Length": str(len(body))}.items():
             self.send_header(name, value)
         self.end_headers()
-        self.wfile.write(body[:cut] if is_get else b"")
+        body = body[:cut] if is_get else b""
+        if is_get and (pause := origin.pauses.get(path)) is not None:
+            self.wfile.write(body[:pause])
+            origin.closed.wait()
+            body = body[pause:]
+        self.wfile.write(body)
 
     do_HEAD = do_GET
 
@@ -73,6 +78,8 @@ class Origin(ThreadingHTTPServer):
         self.tokens: set[str | None] = set()
         # Runs before the next GET of a path, and may return the offset at which its response breaks off.
         self.once: dict[str, Callable[[], int | None]] = {}
+        # The offset at which responses for a path wait until `closed` is set.
+        self.pauses: dict[str, int] = {}
         variables = [f"AWS_ENDPOINT_URL={self.url}", "AWS_ACCESS_KEY_ID=a", "AWS_SECRET_ACCESS_KEY=b"]
         self.flags = [f"--env={variable}" for variable in [*variables, f"HF_ENDPOINT={self.url}"]]
 
@@ -90,8 +97,8 @@ class Origin(ThreadingHTTPServer):
         ]
         return 200, f"<Result>{''.join(entries)}</Result>".encode(), {}
 
-    def push(self, payload: bytes) -> str:
-        """Points `app:1` at a BusyBox image with the file /payload, and returns the path of its layer."""
+    def push(self, payload: bytes, **settings: object) -> str:
+        """Points `app:1` at a BusyBox image with the file /payload and these settings. Returns its layer's path."""
         busybox, layer = Path("/bin/busybox").read_bytes(), io.BytesIO()
         with tarfile.open(fileobj=layer, mode="w") as archive:
             for name, data in {"bin/sh": busybox, "bin/sha256sum": busybox, "payload": payload}.items():
@@ -105,7 +112,9 @@ class Origin(ThreadingHTTPServer):
             return {"mediaType": f"{OCI}.{kind}", "digest": digest, "size": len(data)}
 
         rootfs = {"type": "layers", "diff_ids": [f"sha256:{sha256(layer.getvalue())}"]}
-        config = {"architecture": {"x86_64": "amd64", "aarch64": "arm64"}[machine()], "os": "linux", "rootfs": rootfs}
+        architecture = {"x86_64": "amd64", "aarch64": "arm64"}[machine()]
+        config: dict[str, object] = {"architecture": architecture, "os": "linux", "rootfs": rootfs}
+        config |= {"config": settings} if settings else {}
         packed, kind = blob("layer.v1.tar+gzip", gzip.compress(layer.getvalue(), 0)), f"{OCI}.manifest.v1+json"
         parts = {"config": blob("config.v1+json", json.dumps(config).encode()), "layers": [packed]}
         manifest = json.dumps({"schemaVersion": 2, "mediaType": kind, **parts}).encode()
@@ -121,7 +130,7 @@ class Origin(ThreadingHTTPServer):
             oid = hashlib.sha1(b"blob %d\0%b" % (len(data), data)).hexdigest()
             entry: dict[str, object] = {"type": "file", "path": path, "size": len(data), "oid": oid}
             response = 200, data, {"ETag": f'"{oid}"', "X-Repo-Commit": commit}
-            if path.endswith(".safetensors"):
+            if path.endswith((".safetensors", ".bin", ".gguf")):
                 entry["lfs"] = {"oid": sha256(data), "size": len(data), "pointerSize": 134}
                 cdn.routes[f"/{sha256(data)}"] = 200, data, {}
                 linked = {"X-Linked-ETag": f'"{sha256(data)}"', "X-Linked-Size": str(len(data))}

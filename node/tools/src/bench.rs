@@ -6,6 +6,7 @@
 
 mod catch_up;
 mod cluster;
+mod cold_start;
 mod events;
 mod failover;
 mod gangs;
@@ -57,6 +58,8 @@ enum Bench {
     Transfer(transfer::TransferFlags),
     /// Measure the start, stop, fork and idle CPU of a workspace, and its move against rsync.
     Workspace(workspace::WorkspaceFlags),
+    /// Measure a service from zero instances to its first token, against Podman.
+    ColdStart(cold_start::ColdStartFlags),
     /// Measure the time to invoice a month of leases, and the ledger's size.
     Invoice(invoice::InvoiceFlags),
     /// Measure the gateway against nginx: throughput, added latency, memory for open streams, and the time to scale out.
@@ -119,6 +122,7 @@ pub async fn run(flags: BenchFlags, json: bool) -> u8 {
             Bench::Replica(flags) => replica::measure(&program, flags, json).await,
             Bench::Transfer(flags) => transfer::measure(&program, flags, json).await,
             Bench::Workspace(flags) => workspace::measure(&program, flags).await,
+            Bench::ColdStart(flags) => cold_start::measure(&program, flags, json).await,
             Bench::Invoice(flags) => invoice::measure(flags, json),
             Bench::Gateway(flags) => gateway::measure(&program, flags).await,
             Bench::Cluster(flags) => cluster::measure(&program, flags).await,
