@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
 
-use holdfast_base::env::OsClock;
+use holdfast_base::env::{Clock, OsClock};
 use holdfast_client::history::wording;
 use holdfast_proto::id::{LeaseId, NodeId, TokenId};
 use holdfast_proto::service::{
@@ -71,6 +71,8 @@ pub(crate) struct EndpointState {
     balancer: Balancer,
     pub(crate) open: u32,
     pub(crate) waiting: u32,
+    /// The earliest time at which a request may ask for a first instance again.
+    next_wake_ms: u64,
     /// The integral of `open` in request-microseconds, from `sampled_us` to `changed_us`.
     open_integral: u64,
     changed_us: u64,
@@ -175,6 +177,16 @@ pub(crate) struct Endpoint {
 }
 
 impl Endpoint {
+    /// Whether the service is at zero instances, and no request has asked for one within `every_ms`.
+    pub(crate) fn claim_wake(&self, every_ms: u64) -> bool {
+        let (mut live, now_ms) = (lock(&self.live), OsClock.boot_ms());
+        let is_due = live.service.desired == 0 && now_ms >= live.next_wake_ms;
+        if is_due {
+            live.next_wake_ms = now_ms + every_ms;
+        }
+        is_due
+    }
+
     pub(crate) fn new(name: ServiceName, service: Arc<Service>) -> Self {
         let (created, now_us) = (service.created, OsClock.boot_us());
         let live = EndpointState {
@@ -185,6 +197,7 @@ impl Endpoint {
             balancer: Balancer::default(),
             open: 0,
             waiting: 0,
+            next_wake_ms: 0,
             open_integral: 0,
             changed_us: now_us,
             sampled_us: now_us,

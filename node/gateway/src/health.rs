@@ -14,8 +14,10 @@ use hyper::header::{HOST, USER_AGENT};
 use crate::context::Context;
 use crate::upstream::Local;
 
-/// Polling interval until a health check passes, and while an instance drains.
+/// Longest polling interval until a health check passes, and the interval while an instance drains.
 const FAST_POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// Requests may be waiting for an instance that starts, so its polling adds at most 2 % to the start, or this.
+const START_POLL_INTERVAL_MIN: Duration = Duration::from_millis(20);
 /// Time between two checks of a healthy instance.
 const HEALTHY_INTERVAL_MS: u64 = 2_000;
 /// A saturated engine responds slowly, and replacing it would make the overload worse.
@@ -26,7 +28,8 @@ const FAILURES_MAX: u32 = 3;
 const PROBLEM_REPORT_INTERVAL_MS: u64 = 5_000;
 
 pub(crate) async fn watch(context: Arc<Context>, local: Arc<Local>) {
-    let (mut failures, mut check_ms, mut problem_ms) = (0, 0, OsClock.boot_ms() + 1_000);
+    let began_ms = OsClock.boot_ms();
+    let (mut failures, mut check_ms, mut problem_ms) = (0, 0, began_ms + 1_000);
     while let Some((phase, path, reported)) = instance_status(&context, &local) {
         local.sweep();
         let finding = if phase == Phase::Draining {
@@ -69,7 +72,11 @@ pub(crate) async fn watch(context: Arc<Context>, local: Arc<Local>) {
                 )
                 .await;
         }
-        tokio::time::sleep(FAST_POLL_INTERVAL).await;
+        let interval = match phase == Phase::Starting && failures > 0 {
+            true => Duration::from_millis((OsClock.boot_ms() - began_ms) / 50),
+            false => FAST_POLL_INTERVAL,
+        };
+        tokio::time::sleep(interval.clamp(START_POLL_INTERVAL_MIN, FAST_POLL_INTERVAL)).await;
     }
 }
 

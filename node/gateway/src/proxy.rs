@@ -31,7 +31,7 @@ use crate::payload::Payload;
 use crate::routes::Routes;
 use crate::upload::Upload;
 use crate::upstream::{Body, DispatchError, Slot};
-use crate::{headers, relay, response};
+use crate::{headers, relay, response, scaling};
 
 /// How long a request waits for this replica to catch up when its key or service is unknown, or the service is stopped.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
@@ -298,6 +298,7 @@ async fn dispatch(
                     continue;
                 }
                 queued?;
+                Box::pin(scaling::wake(context, endpoint)).await;
                 is_cold_start |= matches!(pick, Pick::Unavailable);
                 drop(tokio::time::timeout(POLL_INTERVAL, changed).await);
                 busy.clear();

@@ -56,11 +56,17 @@ pub(crate) async fn open(
     }
 }
 
-/// Serves other nodes' gateways: their requests as channels, and their load reports as calls.
+/// Serves other nodes' gateways: their requests as channels, and their load reports and wake-ups as calls.
 pub(crate) struct Responder(pub(crate) Arc<Context>);
 
 impl Service for Responder {
     fn call(self: Arc<Self>, from: NodeId, request: Bytes) -> BoxFuture<'static, Result<Bytes, holdfast_net::Refusal>> {
+        if let Ok(service) = serde_json::from_slice(&request) {
+            return Box::pin(async move {
+                crate::scaling::scale_from_zero(&self.0, &service).await;
+                Ok(Bytes::new())
+            });
+        }
         let report = serde_json::from_slice(&request).map_err(|error| holdfast_net::Refusal(error.to_string()));
         let stored = report.map(|loads| lock(&self.0.loads).insert(from, (OsClock.boot_ms(), loads)));
         Box::pin(std::future::ready(stored.map(|_| Bytes::new())))

@@ -15,6 +15,7 @@ use holdfast_storage::machine::service::Phase;
 use crate::auth::may_use_service;
 use crate::autoscale::{Autoscaler, Fleet, LATENCY_GOAL_MS, Load, PERIOD_MS, Report, scheduled_minimum};
 use crate::context::Context;
+use crate::endpoint::Endpoint;
 use crate::lock;
 
 const PERIOD: Duration = Duration::from_millis(PERIOD_MS);
@@ -54,6 +55,34 @@ pub(crate) async fn run(context: Arc<Context>) {
             let call = context.parts.transport.call(leader, Class::Gateway, report.into());
             tokio::spawn(tokio::time::timeout(2 * PERIOD, call));
         }
+    }
+}
+
+/// Has the leader start the first instance of a service now, rather than after this gateway's report and its own next
+/// period. Those still do it if this message is lost.
+pub(crate) async fn wake(context: &Context, endpoint: &Endpoint) {
+    if !endpoint.claim_wake(PERIOD_MS) {
+        return;
+    }
+    let asking = async {
+        match context.parts.lead.leadership().leader {
+            Some(leader) if leader != context.parts.node => {
+                let name = serde_json::to_vec(&endpoint.name).unwrap_or_default();
+                drop(context.parts.transport.call(leader, Class::Gateway, name.into()).await);
+            }
+            _ => scale_from_zero(context, &endpoint.name).await,
+        }
+    };
+    let _ = tokio::time::timeout(PERIOD, asking).await;
+}
+
+/// On the leader, gives a service without instances its first.
+pub(crate) async fn scale_from_zero(context: &Context, name: &ServiceName) {
+    let service = context.parts.source.state().services.get(name).cloned();
+    let is_asleep = service.is_some_and(|service| service.desired == 0 && service.serving().is_some());
+    if is_asleep && context.parts.lead.leadership().own_term_applied {
+        let reason = "a request arrived".to_owned();
+        context.propose(name, ServiceAction::Scale { to: 1, reason }).await;
     }
 }
 
