@@ -11,6 +11,8 @@ use serde::de::{DeserializeOwned, IgnoredAny, MapAccess, Visitor};
 const SMALL_BYTES_MAX: u64 = 64 << 20;
 /// Formats of weights, best first. Repositories often hold the same weights in several.
 pub(super) const FORMATS: [&str; 2] = [".safetensors", ".bin"];
+/// Read only if a repository has neither of those.
+pub(super) const GGUF: &str = ".gguf";
 /// The names under which transformers, diffusers and PEFT look for weights.
 const STEMS: [&str; 4] = ["model", "pytorch_model", "diffusion_pytorch_model", "adapter_model"];
 /// Mistral's own format, which vLLM prefers and transformers cannot read.
@@ -138,9 +140,37 @@ impl Repository<'_> {
                 break;
             }
         }
+        if chosen.is_empty() {
+            chosen.extend(self.gguf(reader));
+        }
         let small = self.files.iter().filter(|(_, size)| **size <= SMALL_BYTES_MAX);
         chosen.extend(small.map(|(path, _)| (*path).to_owned()));
         Ok(chosen)
+    }
+
+    /// The files of llama.cpp's format, if the variant leaves one quantization. Most repositories have dozens.
+    fn gguf(&self, reader: &Reader) -> Vec<String> {
+        let variant = reader.variant.as_deref().map(str::to_lowercase);
+        let (mut files, mut models) = (Vec::new(), BTreeSet::new());
+        for (path, stem) in self
+            .files
+            .keys()
+            .filter_map(|path| Some((path, path.strip_suffix(GGUF)?)))
+        {
+            // A shard is NAME-00001-of-00003.
+            let shard = stem.rsplit_once("-of-").and_then(|(first, _)| first.rsplit_once('-'));
+            let model = shard.map_or(stem, |(model, _)| model).to_lowercase();
+            let has = |variant: &String| {
+                model
+                    .strip_suffix(variant)
+                    .is_some_and(|rest| !rest.ends_with(char::is_alphanumeric))
+            };
+            if variant.as_ref().is_none_or(has) {
+                files.push((*path).to_owned());
+                models.insert(model);
+            }
+        }
+        if models.len() == 1 { files } else { Vec::new() }
     }
 
     /// Returns `None` for a file that is missing, above `bytes_max` or of another shape.

@@ -58,6 +58,23 @@ fn without_a_manifest_one_format_is_selected() {
 }
 
 #[test]
+fn gguf_is_selected_if_it_is_the_only_format_and_the_variant_leaves_one_model() {
+    let shards = "Q8_0/m-Q8_0-00001-of-00002.gguf Q8_0/m-Q8_0-00002-of-00002.gguf";
+    let all = format!("m-Q4_K.gguf m-Q4_K_M.gguf m-F16.gguf m-BF16.gguf {shards}");
+    for (command, listed, expected) in [
+        ("", "m.gguf", "m.gguf"),
+        ("", shards, shards),
+        ("", "m.gguf model.safetensors", "model.safetensors"),
+        ("--variant q4_k", &all, "m-Q4_K.gguf"),
+        ("--variant F16", &all, "m-F16.gguf"),
+        ("--variant Q8_0", &all, shards),
+        ("--variant Q2_K", &all, ""),
+    ] {
+        assert_eq!(select(command, &[], listed), expected);
+    }
+}
+
+#[test]
 fn a_pipeline_gets_its_components_in_one_variant_and_format() {
     let small = [
         ("model_index.json", PIPELINE),
