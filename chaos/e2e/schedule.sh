@@ -33,7 +33,7 @@ nightly replicas data/test_{replicas,disk_pressure,disks}.py
 nightly restores data/test_restores.py
 nightly writers data/test_writers.py
 nightly buckets data/test_{bucket_providers,copies}.py
-nightly downloads data/test_downloads.py
+nightly downloads data/test_{downloads,cold_starts}.py
 nightly gpus gpus/test_gpu_*.py
 nightly fleet gpus/test_fleet.py
 nightly workspaces workspaces/test_workspaces{,_*}.py

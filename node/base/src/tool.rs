@@ -87,8 +87,6 @@ tools! {
         since("0.4", "--version", "version ", "`--enable-sandbox` and `--netns-type`");
     Skopeo: "skopeo", "skopeo", Some("images"),
         since("1.4", "--version", "version ", "the oldest tested conversion of zstd layers");
-    Umoci: "umoci", "umoci", Some("images"),
-        since("0.4.7", "--version", "version ", "layers with padding or overlayfs attributes");
     Nft: "nft", "nftables", GANGS, since("1.0.2", "--version", "nftables v", "the oldest tested tables with `flags owner`");
     Ip: "ip", "iproute2", GANGS, since("4.5", "-V", "iproute2-", "`mcast_snooping`");
     // It comes with `ip`, and older releases all print the version 0.0.

@@ -10,9 +10,9 @@ use holdfast_storage::machine::State;
 /// The scope of leases that every member can enter.
 const SHARED: &str = "-shared";
 
-/// Returns the suffix of a lease's cache, which has no dot. It is empty for administrators' private leases.
-pub(crate) fn of(state: &State, tenant: &TenantId, lease: LeaseId) -> String {
-    let ownership = state.ownership(&Entity::Lease(lease));
+/// Returns the suffix of the cache of a lease or a service, which has no dot. It is empty for administrators' private leases.
+pub(crate) fn of(state: &State, tenant: &TenantId, entity: &Entity) -> String {
+    let ownership = state.ownership(entity);
     match ownership.owner.filter(|user| state.is_restricted(tenant, user)) {
         _ if ownership.is_shared => SHARED.to_owned(),
         Some(user) => format!("-{}", &blake3::hash(user.as_bytes()).to_hex()[..32]),

@@ -6,6 +6,7 @@
 use std::ffi::OsString;
 use std::fs::{self, File};
 use std::io;
+use std::os::fd::OwnedFd;
 use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
@@ -15,13 +16,15 @@ use nix::libc;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sched::{CloneFlags, unshare};
 use nix::sys::statvfs::{FsFlags, statvfs};
+use nix::sys::wait::{WaitStatus, waitpid};
+use nix::unistd::{ForkResult, fork};
 use rustix::process::{
     Gid, Resource, Rlimit, Signal, Uid, getegid, geteuid, set_parent_process_death_signal, setrlimit,
 };
 use rustix::thread::{self, CapabilitySet, CapabilitySets};
 
 use crate::context::{IMAGES_DIR, JobContext};
-use crate::tool;
+use crate::{layers, tool};
 
 /// The hidden command `holdfast confine ROLE DATA PROGRAM ARGUMENT…`, which works in its current directory.
 pub const COMMAND: &str = "confine";
@@ -30,12 +33,14 @@ pub(crate) const DIRECTORY: &str = "/staging";
 
 /// Where the program is mounted.
 const PROGRAM: &str = "/program";
+/// In place of a program: unpack layers in this binary, which is loaded already.
+const LAYERS: &str = "layers";
 const PROGRAMS: &str = "/usr /bin /sbin /lib /lib64 /etc/ld.so.cache /dev/null /dev/urandom \
     /etc/containers /etc/pki/rpm-gpg /etc/pki/sigstore";
 /// Paths that name resolution and TLS read.
 const NETWORK: &str = "/etc/hosts /etc/resolv.conf /etc/nsswitch.conf /etc/gai.conf /etc/ssl/certs /etc/ssl/cert.pem \
     /etc/ca-certificates /etc/crypto-policies /etc/pki/ca-trust /etc/pki/tls/certs /etc/docker/certs.d /etc/containers/certs.d";
-/// skopeo and umoci stream layers, and need a few hundred MiB.
+/// Layers are streamed. skopeo needs a few hundred MiB, and unpacking about as much for a million files.
 const MEMORY_BYTES_MAX: u64 = 4 << 30;
 const NOBODY: u32 = 65_534;
 
@@ -48,17 +53,10 @@ pub(crate) enum Role {
     Download,
     /// Create files of any owner, mode and type.
     Unpack,
-    /// Like `Unpack`, but setting extended attributes fails as unsupported.
-    UnpackWithoutAttributes,
 }
 
 impl Role {
-    const ALL: [Self; 4] = [
-        Self::Convert,
-        Self::Download,
-        Self::Unpack,
-        Self::UnpackWithoutAttributes,
-    ];
+    const ALL: [Self; 3] = [Self::Convert, Self::Download, Self::Unpack];
 
     fn name(self) -> String {
         format!("{self:?}")
@@ -72,32 +70,39 @@ impl Role {
             Self::Download => files,
             // skopeo gives root the directories that an archive only implies, and sets their mode if it lists them later.
             Self::Convert => files | owners,
-            Self::Unpack | Self::UnpackWithoutAttributes => {
-                files | owners | CapabilitySet::FSETID | CapabilitySet::SETFCAP | CapabilitySet::MKNOD
-            }
+            Self::Unpack => files | owners | CapabilitySet::FSETID | CapabilitySet::SETFCAP | CapabilitySet::MKNOD,
         }
     }
 }
 
 /// A command that runs `program`, confined to `directory`.
 pub(crate) fn command(context: &JobContext, role: Role, program: Tool, directory: &Path) -> io::Result<Command> {
-    // The running binary, which a rollback may have replaced on disk with one that lacks the command.
-    let mut command = tool::command("/proc/self/exe".as_ref(), directory);
-    command.args([COMMAND, &role.name()]);
-    command.arg(&context.data).arg(program.find()?.canonicalize()?);
-    Ok(command)
+    Ok(confined(context, role, &program.find()?.canonicalize()?, directory))
 }
 
-/// Whether `program` starts under confinement on this node.
-pub(crate) fn trial(context: &JobContext, role: Role, program: Tool) -> io::Result<()> {
+/// A command that unpacks the [`layers`] of `input` in `directory`, up to `limit` bytes.
+pub(crate) fn unpacker(context: &JobContext, directory: &Path, limit: u64, input: OwnedFd) -> Command {
+    let mut command = confined(context, Role::Unpack, LAYERS.as_ref(), directory);
+    command.arg(limit.to_string()).stdin(input);
+    command
+}
+
+fn confined(context: &JobContext, role: Role, program: &Path, directory: &Path) -> Command {
+    // The running binary, which a rollback may have replaced on disk with one that lacks the command.
+    let mut command = tool::command("/proc/self/exe".as_ref(), directory);
+    command.args([COMMAND, &role.name()]).arg(&context.data).arg(program);
+    command
+}
+
+/// Whether skopeo and the unpacking of an empty image work under confinement on this node.
+pub(crate) fn trial(context: &JobContext) -> io::Result<()> {
     let directory = tempfile::Builder::new()
         .prefix(".trial-")
         .tempdir_in(context.runs.join(IMAGES_DIR))?;
-    tool::run(
-        command(context, role, program, directory.path())?.arg("--version"),
-        || Ok(()),
-    )
-    .map(drop)
+    let mut skopeo = command(context, Role::Download, Tool::Skopeo, directory.path())?;
+    tool::run(skopeo.arg("--version"), || Ok(()))?;
+    let (_, input) = layers::socket_pair()?;
+    tool::run(&mut unpacker(context, directory.path(), 0, input), || Ok(())).map(drop)
 }
 
 /// Runs [`COMMAND`]. The process must have one thread.
@@ -127,7 +132,12 @@ fn run(role: Role, data: &Path, program: &Path, arguments: &[OsString]) -> io::R
     }
     // Directories that a layer only implies get their mode from it.
     rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o022));
-    change_root(program, &network, data)?;
+    if program == LAYERS {
+        let limit = arguments.first().and_then(|limit| limit.to_str()?.parse().ok());
+        change_root(None, &[], data)?;
+        return run_unpacker(limit.ok_or(io::ErrorKind::InvalidInput)?, is_root);
+    }
+    change_root(Some(program), &network, data)?;
     let mut command = Command::new(PROGRAM);
     command.arg0(program);
     command.args(arguments).current_dir(DIRECTORY);
@@ -141,6 +151,23 @@ fn run(role: Role, data: &Path, program: &Path, arguments: &[OsString]) -> io::R
         .code()
         .or(status.signal().map(|signal| 128 + signal))
         .unwrap_or(1) as u8)
+}
+
+fn run_unpacker(limit: u64, is_root: bool) -> io::Result<u8> {
+    // SAFETY: this process has one thread. Only its child enters the PID namespace.
+    if let ForkResult::Parent { child } = unsafe { fork() }? {
+        return Ok(match waitpid(child, None)? {
+            WaitStatus::Exited(_, code) => code as u8,
+            WaitStatus::Signaled(_, signal, _) => 128 + signal as u8,
+            _ => 1,
+        });
+    }
+    std::env::set_current_dir(DIRECTORY)?;
+    drop_privileges(Role::Unpack, is_root)?;
+    // From here on, a failure is the image's rather than the node's.
+    Ok(layers::main(limit)
+        .inspect_err(|error| eprintln!("{error}"))
+        .map_or(1, |()| 0))
 }
 
 fn enter_namespaces(role: Role, is_root: bool) -> io::Result<()> {
@@ -210,8 +237,8 @@ fn link_targets(directory: &Path, depth: u32) -> Vec<PathBuf> {
     targets.collect()
 }
 
-/// Pivots to a root that contains only the current directory, [`PROGRAMS`], `program` and the `extra` paths.
-fn change_root(program: &Path, extra: &[PathBuf], data: &Path) -> io::Result<()> {
+/// Pivots to a root that contains only the current directory, the `extra` paths, and `program` with [`PROGRAMS`].
+fn change_root(program: Option<&Path>, extra: &[PathBuf], data: &Path) -> io::Result<()> {
     // The new root is built over the directory, which `.` still names.
     let root = std::env::current_dir()?;
     let inside = |path: &Path| root.join(path.strip_prefix("/").unwrap_or(path));
@@ -222,10 +249,11 @@ fn change_root(program: &Path, extra: &[PathBuf], data: &Path) -> io::Result<()>
     mount_tmpfs(&root)?;
     let unusable = MsFlags::MS_NODEV | MsFlags::MS_NOEXEC;
     bind(".".as_ref(), &inside(DIRECTORY.as_ref()), unusable)?;
-    bind(program, &inside(PROGRAM.as_ref()), MsFlags::MS_RDONLY)?;
-    PROGRAMS
-        .split_whitespace()
-        .try_for_each(|path| bind_read_only(path.as_ref()))?;
+    if let Some(program) = program {
+        bind(program, &inside(PROGRAM.as_ref()), MsFlags::MS_RDONLY)?;
+        let mut paths = PROGRAMS.split_whitespace();
+        paths.try_for_each(|path| bind_read_only(path.as_ref()))?;
+    }
     // The node's data directory may be below /usr.
     let data = inside(&data.canonicalize()?);
     if data.is_dir() {
@@ -268,14 +296,14 @@ fn drop_privileges(role: Role, is_root: bool) -> io::Result<()> {
     }
     // With this, not even root regains a capability at exec.
     thread::set_no_new_privs(true)?;
-    if matches!(role, Role::Convert | Role::UnpackWithoutAttributes) {
+    if role == Role::Convert {
         disable_attributes()?;
     }
     // Last, because a change of uid clears it.
     Ok(set_parent_process_death_signal(Some(Signal::KILL))?)
 }
 
-/// Makes `lsetxattr` report that it is not supported, which skopeo and umoci tolerate.
+/// Makes `lsetxattr` report that it is not supported, which skopeo tolerates.
 fn disable_attributes() -> io::Result<()> {
     let instruction = |code: u32, jf, k| libc::sock_filter {
         code: code as u16,

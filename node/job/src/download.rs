@@ -12,7 +12,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use holdfast_checkpoint::bundle::Reader;
 use holdfast_proto::checkpoint::Shard;
-use holdfast_proto::id::NodeId;
+use holdfast_proto::id::{NodeId, TenantId};
 use holdfast_proto::job::FileEntry;
 use holdfast_proto::node::NodeStatus;
 use holdfast_proto::version;
@@ -97,18 +97,45 @@ pub(crate) fn obtain<S: Source>(
     let Some(version) = version.filter(|_| (context.state)().cluster.level >= version::ACCOUNTING) else {
         return source.download(&|_| Ok(())).map(drop);
     };
+    obtain_version(preparation, name, key_of::<S>(preparation, name, version), source)
+}
+
+/// As [`obtain`], for whichever version this node or another has cached. Blocks.
+pub(crate) fn obtain_cached<S: Source>(preparation: &Preparation<'_>, name: &str, source: &S) -> io::Result<()> {
+    let (context, mut key) = (preparation.context, key_of::<S>(preparation, name, ""));
+    let holders = Vec::from_iter((context.state)().download_holders(&key.source_id).map(|(node, _)| node));
+    let ask = |node| {
+        let request = Request::DownloadVersion(key.clone());
+        serde_json::from_value(context.runtime.block_on(voter::call(context, node, 0, &request)).ok()?).ok()?
+    };
+    let trusted = holders.into_iter().filter(|node| trusts(context, &key.tenant, *node));
+    let version = download_cache::version(context, &key).or_else(|| trusted.take(HOLDERS_MAX).find_map(ask));
+    key.version = version.ok_or_else(|| io::Error::other(format!("no node has {name}")))?;
+    obtain_version(preparation, name, key, source)
+}
+
+fn key_of<S: Source>(preparation: &Preparation<'_>, name: &str, version: &str) -> Key {
     // A cached copy bypasses the origin's access check. For an image, the API has already checked with the owner's
     // login.
-    let scoped = match S::IS_IMAGE || preparation.scope.is_empty() {
-        true => name.to_owned(),
-        false => format!("{}\0{name}", preparation.scope),
-    };
-    let key = Key {
+    let scoped = download_cache::scoped(if S::IS_IMAGE { "" } else { &preparation.scope }, name);
+    Key {
         tenant: preparation.tenant.clone(),
         source_id: source_id(preparation.tenant, &scoped),
         version: blake3::hash(format!("{scoped}\0{version}").as_bytes()).to_string(),
         is_image: S::IS_IMAGE,
-    };
+    }
+}
+
+/// Whether to accept a node's copy, which cannot be verified against the origin. A worker is trusted only for
+/// tenants whose leases it runs, and could tamper with anyway.
+fn trusts(context: &JobContext, tenant: &TenantId, node: NodeId) -> bool {
+    let state = (context.state)();
+    let own = state.leases.values().filter(|lease| lease.requested.tenant == *tenant);
+    state.may_vote(node) || own.flat_map(|lease| lease.nodes()).any(|member| member == node)
+}
+
+fn obtain_version(preparation: &Preparation<'_>, name: &str, key: Key, source: &impl Source) -> io::Result<()> {
+    let context = preparation.context;
     let mut download = Download {
         preparation,
         context,
@@ -200,21 +227,10 @@ impl<S: Source> Download<'_, S> {
         None
     }
 
-    /// Whether to accept a node's copy, which cannot be verified against the origin. A worker is trusted only for
-    /// tenants whose leases it runs, and could tamper with anyway.
-    fn trusts(&self, node: NodeId) -> bool {
-        let state = (self.context.state)();
-        let own = state
-            .leases
-            .values()
-            .filter(|lease| lease.requested.tenant == self.key.tenant);
-        state.may_vote(node) || own.flat_map(|lease| lease.nodes()).any(|member| member == node)
-    }
-
     async fn status(&self, node: NodeId) -> Option<Status> {
         let mut status = self.call(node, Request::Download(self.key.clone())).await?;
         if let Status::Cached(shard) = &mut status {
-            shard.holders = self.trusts(node).then(|| vec![node])?;
+            shard.holders = trusts(self.context, &self.key.tenant, node).then(|| vec![node])?;
         }
         (!self.bad_holders.borrow().contains(&node)).then_some(status)
     }
@@ -386,10 +402,16 @@ impl<S: Source> Download<'_, S> {
         if download_cache::find(context, key).is_some() {
             return Ok(());
         }
+        let bytes = entries.iter().map(bytes_of).sum();
+        if self.preparation.is_speculative()
+            && (download_cache::is_full(context) || !Disk::of(context).can_cache(bytes))
+        {
+            return Err(io::ErrorKind::StorageFull.into());
+        }
         download_cache::delete(context, |old| {
             old.tenant == key.tenant && old.source_id == key.source_id
         });
-        scratch::admit_download(context, entries.iter().map(bytes_of).sum())?;
+        scratch::admit_download(context, bytes)?;
         let step = |bytes| match Disk::of(context).can_cache(bytes) {
             true => self.advance(bytes),
             false => Err(io::ErrorKind::StorageFull.into()),

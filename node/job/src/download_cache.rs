@@ -49,6 +49,14 @@ pub(crate) struct Key {
     pub(crate) is_image: bool,
 }
 
+/// Qualifies the name of a source with a [`crate::cache_scope`].
+pub(crate) fn scoped(scope: &str, name: &str) -> String {
+    match scope.is_empty() {
+        true => name.to_owned(),
+        false => format!("{scope}\0{name}"),
+    }
+}
+
 /// Written last, so a directory without one is incomplete.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Record {
@@ -108,6 +116,18 @@ pub(crate) fn find(context: &JobContext, key: &Key) -> Option<Arc<CachedDownload
     copies(context)
         .into_iter()
         .find(|copy| copy.record.key == *key && touch(context, &copy.directory).is_ok())
+}
+
+/// Returns the version that this node has of a key's source.
+pub(crate) fn version(context: &JobContext, key: &Key) -> Option<String> {
+    let mut keys = copies(context).into_iter().map(|copy| copy.record.key.clone());
+    let found = keys.find(|own| own.tenant == key.tenant && own.source_id == key.source_id);
+    found.map(|own| own.version)
+}
+
+/// Whether another copy would displace one.
+pub(crate) fn is_full(context: &JobContext) -> bool {
+    copies(context).len() >= CACHED_MAX
 }
 
 /// Deletes the copies that `is_chosen` selects.

@@ -13,6 +13,8 @@
 //!
 //! Images, inputs and each Hugging Face `model` pass through `download`, which copies them from another node's `download_cache` if it can.
 //!
+//! `standby` fetches them beforehand, for a failover and for the `next_start` of a service or a workspace.
+//!
 //! `fpga` programs and resets the declared [`boards`], and [`mpi`] runs inside a workload so that `mpirun` reaches all its nodes.
 //!
 //! `volume_files` copies files to and from a volume's snapshots, and `mirror` keeps the current one in a bucket.
@@ -23,7 +25,7 @@
 //! Whatever a tenant makes this crate do takes a thread of its share through `admission`.
 //!
 //! The daemon is root and tenants control their files, so every access to them goes through [`tree`], which follows no symlink.
-//! Programs that read their images run under [`confine`].
+//! Programs that read their images run under [`confine`], as does the unpacking of `layers`.
 //!
 //! The public items serve sibling crates and may change.
 
@@ -48,6 +50,7 @@ mod files;
 mod fpga;
 mod handling;
 mod image;
+mod layers;
 mod lease_input;
 mod manifest;
 mod mirror;
@@ -56,6 +59,7 @@ mod mount_check;
 mod mount_table;
 pub mod mpi;
 mod network;
+mod next_start;
 mod oci;
 mod output;
 mod paths;

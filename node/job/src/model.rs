@@ -16,7 +16,7 @@ use ring::digest;
 use serde::Deserialize;
 
 use self::hub::{Hub, Transfer};
-use self::weights::{FORMATS, Reader, Repository};
+use self::weights::{FORMATS, GGUF, Reader, Repository};
 use crate::bucket::in_parallel;
 use crate::context::size;
 use crate::download::{self, Source, Watch, bytes_of};
@@ -111,13 +111,7 @@ pub(crate) fn prefetch(preparation: &Preparation<'_>, model: &str, variables: &V
             format!("{name} selects another cache"),
         ));
     }
-    let (name, revision) = split(model);
-    if !is_normalized_path(name) || name.split('/').count() > 2 || name.contains("--") || !is_normalized_path(revision)
-    {
-        return Err(io::Error::other(
-            "expected NAME or NAME@REVISION, such as Qwen/Qwen3-32B",
-        ));
-    }
+    let (name, revision) = parse(model)?;
     preparation.check(0)?;
     let reader = reader_of(preparation, variables)?;
     let hub = Hub::new(preparation.context, variables)?;
@@ -125,6 +119,23 @@ pub(crate) fn prefetch(preparation: &Preparation<'_>, model: &str, variables: &V
         true => io::Error::new(LEFT_TO_WORKLOAD, error),
         false => error,
     })
+}
+
+/// Copies a model that another node has cached for the tenant. It needs no token, and never asks the hub. Blocks.
+pub(crate) fn copy_cached(preparation: &Preparation<'_>, model: &str, cache: &Dir) -> io::Result<()> {
+    let directory = &cache.create(repository(parse(model)?.0).as_ref())?;
+    download::obtain_cached(preparation, model, &Files { preparation, directory })
+}
+
+fn parse(model: &str) -> io::Result<(&str, &str)> {
+    let (name, revision) = split(model);
+    if !is_normalized_path(name) || name.split('/').count() > 2 || name.contains("--") || !is_normalized_path(revision)
+    {
+        return Err(io::Error::other(
+            "expected NAME or NAME@REVISION, such as Qwen/Qwen3-32B",
+        ));
+    }
+    Ok((name, revision))
 }
 
 fn repository(name: &str) -> String {
@@ -146,7 +157,11 @@ fn has_weights(cache: &Dir, name: &str, revision: &str) -> bool {
     let (mut found, mut needed) = (0, 1);
     let walked = directory.walk(&snapshot, "".as_ref(), &mut |entry, _| {
         let path = entry.path.to_string_lossy();
-        if let Some(stem) = FORMATS.iter().find_map(|format| path.strip_suffix(format)) {
+        if let Some(stem) = FORMATS
+            .iter()
+            .chain([&GGUF])
+            .find_map(|format| path.strip_suffix(format))
+        {
             let shards = stem
                 .rsplit_once("-of-")
                 .and_then(|(_, count)| count.parse::<u64>().ok());
@@ -178,7 +193,7 @@ fn obtain(preparation: &Preparation<'_>, hub: &Hub<'_>, model: &str, reader: &Re
         name,
         commit: &commit,
         reader,
-        directory,
+        files: Files { preparation, directory },
     };
     download::obtain(
         preparation,
@@ -199,6 +214,12 @@ struct Snapshot<'a> {
     name: &'a str,
     commit: &'a str,
     reader: &'a Reader,
+    files: Files<'a>,
+}
+
+/// A repository's directory in the tenant's cache. As a source, it has no origin.
+struct Files<'a> {
+    preparation: &'a Preparation<'a>,
     directory: &'a Dir,
 }
 
@@ -230,7 +251,7 @@ impl Snapshot<'_> {
             hub,
             name,
             commit,
-            directory,
+            files: Files { directory, .. },
             ..
         } = *self;
         let total = blobs
@@ -275,7 +296,7 @@ impl Source for Snapshot<'_> {
             if !self.has(&blob.0) {
                 self.fetch(&[&blob], &|_| watch(0))?;
             }
-            let content = self.directory.read(&blob.0.path)?.take(bytes_of(&blob.0));
+            let content = self.files.directory.read(&blob.0.path)?.take(bytes_of(&blob.0));
             Ok(Box::new(VerifyingReader::new(&blob.0, content)) as Box<dyn Read>)
         };
         let repository = Repository {
@@ -297,8 +318,30 @@ impl Source for Snapshot<'_> {
         )?;
         links
             .iter()
-            .try_for_each(|link| self.directory.write(link, &mut io::empty()))?;
+            .try_for_each(|link| self.files.directory.write(link, &mut io::empty()))?;
         Ok(Some(blobs.into_values().map(|(blob, _)| blob).chain(links).collect()))
+    }
+
+    fn has(&self, entry: &Entry) -> bool {
+        self.files.has(entry)
+    }
+
+    fn admit(&self, bytes: u64) -> io::Result<()> {
+        self.files.admit(bytes)
+    }
+
+    fn write(&self, entry: Entry, content: &mut dyn Read) -> io::Result<()> {
+        self.files.write(entry, content)
+    }
+
+    fn open(&self, entry: &Entry) -> io::Result<impl Read> {
+        self.files.open(entry)
+    }
+}
+
+impl Source for Files<'_> {
+    fn download(&self, _: &Watch<'_>) -> io::Result<Option<Vec<Entry>>> {
+        Err(io::Error::other("no node has a readable copy"))
     }
 
     fn has(&self, entry: &Entry) -> bool {

@@ -153,10 +153,7 @@ fn set_mode(path: &Path, mode: u32) -> io::Result<()> {
 impl Plan {
     /// The host uid that the container's user maps to.
     pub(crate) fn owner(&self) -> Option<u32> {
-        match self.ids {
-            Some(ids) if self.user.uid != ids.root => ids.on_host(self.user.uid),
-            _ => Some(self.user.uid),
-        }
+        user::owner(self.ids, self.user.uid)
     }
 
     /// Returns the user namespace's id mappings as (first container id, first host id, length).

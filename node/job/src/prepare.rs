@@ -5,6 +5,7 @@
 //! the command and environment. [`JobContext`] holds the node's shared dependencies.
 
 mod container;
+mod fetch;
 mod mounts;
 mod own_network;
 mod seed;
@@ -31,6 +32,8 @@ use holdfast_proto::setting::RETRYING;
 use holdfast_proto::slurm::KEY_VARIABLE;
 use holdfast_storage::machine::State;
 
+pub(crate) use self::container::runs_as_docker;
+use self::fetch::Fetched;
 use crate::bucket::Bucket;
 use crate::context::{JobContext, printable};
 use crate::devices::Devices;
@@ -40,7 +43,7 @@ use crate::scratch::{is_filled_by_others, quota, storage};
 use crate::secret::{self, Values};
 use crate::tool::NODE_FAULT;
 use crate::tree::Dir;
-use crate::{failed, fpga, image, lease_input, model, mpi, trial, upload, voter};
+use crate::{failed, fpga, lease_input, model, mpi, trial, upload, voter};
 
 /// Tries of a first start, whose tenant is probably watching.
 const FIRST_TRIES: u32 = 3;
@@ -148,6 +151,7 @@ impl RunRequirements {
                 break Err(error);
             }
             tries += 1;
+            preparation.is_disk_full.set(false);
             let populated = self.populate(&preparation);
             let may_retry = if self.is_first_start {
                 tries < FIRST_TRIES
@@ -241,31 +245,18 @@ impl RunRequirements {
         };
         // If the node's feature probe found no idmapped mounts, a sandbox needs a copy of the image with shifted UIDs.
         let uid_shift = self.id_map.filter(|_| !trial::has_idmapped_mounts(context));
-        let image = self.pull_image(preparation, &secrets, uid_shift)?;
-        let container = self
-            .is_containerized
-            .then(|| self.plan_container(context, image.as_ref(), network))
-            .transpose();
-        let mut container = container.inspect_err(|_| preparation.is_error_permanent.set(true))?;
-        let owner = container.as_ref().and_then(Plan::owner);
-        let volumes = self.mount(preparation, owner)?;
+        let Fetched {
+            image,
+            mut container,
+            volumes,
+            cache,
+        } = self.fetch(preparation, &secrets, network, uid_shift)?;
         if let Some(container) = &mut container {
             (container.idmapped, container.binds) = (uid_shift.is_none(), volumes);
             container.gang_address = self.gang_address(context, container);
             self.plan_submission(context, container, &secrets)?;
         }
-        if self.root_mount().is_none_or(|root| !root.writable) {
-            self.populate_workspace(preparation, &secrets, owner)?;
-        }
         self.seed_checkpoints(preparation, container.as_ref())?;
-        let cache = storage::pin_cache(context, directory, self.tenant(), &preparation.scope, owner)?;
-        self.prefetch_models(
-            preparation,
-            image.as_ref(),
-            &secrets,
-            &cache,
-            &Dir::open(&cache, owner)?,
-        )?;
         let cache_path = if self.is_containerized {
             oci::CACHE.to_owned()
         } else {
@@ -295,23 +286,6 @@ impl RunRequirements {
     fn gang_address(&self, context: &JobContext, plan: &Plan) -> Option<std::net::IpAddr> {
         let members = Some(&self.request.work.members).filter(|all| all.len() > 1 && !plan.network.is_private())?;
         crate::network::own_addresses(&(context.state)(), context.node, members).next()
-    }
-
-    fn pull_image(
-        &self,
-        preparation: &Preparation<'_>,
-        secrets: &Values,
-        uid_shift: Option<IdMap>,
-    ) -> io::Result<Option<image::UnpackedImage>> {
-        let image = self.job.image.as_ref().map(|image| {
-            image::ensure(preparation, self.tenant(), image, secrets, uid_shift).map_err(|error| {
-                io::Error::new(
-                    error.kind(),
-                    failed(format!("cannot pull image {}", image.name), &error),
-                )
-            })
-        });
-        image.transpose()
     }
 
     /// Whether `XDG_CACHE_HOME`, under which Hugging Face, PyTorch and pip keep downloads, is the tenant's cache. A
@@ -347,17 +321,17 @@ impl RunRequirements {
         record::write_atomic(&self.request.folder, SECRETS_FILE, &exposed)
     }
 
-    /// A failure stops the start, because the workload would repeat the download on billed time.
+    /// A failure stops the start, because the workload would repeat the download on billed time. `variables` are the
+    /// image's.
     fn prefetch_models(
         &self,
         preparation: &Preparation<'_>,
-        image: Option<&image::UnpackedImage>,
+        mut variables: Values,
         secrets: &Values,
         cache_path: &Path,
         cache: &Dir,
     ) -> io::Result<()> {
         let workload = &self.request.work.requested.workload;
-        let mut variables = image.map(|image| image.config.environment()).unwrap_or_default();
         // The run's default replaces the image's.
         variables.remove("XDG_CACHE_HOME");
         variables.extend(credentials(secrets.clone(), &workload.environment));
@@ -373,7 +347,7 @@ impl RunRequirements {
             storage::invalidate_size(cache_path);
             let what = format!("cannot download {name:.200} before the start");
             match fetched {
-                Err(error) if error.kind() == model::LEFT_TO_WORKLOAD => {
+                Err(error) if error.kind() == model::LEFT_TO_WORKLOAD && !preparation.has_failed() => {
                     preparation.warn_from_any_rank(format!("{what}, so a download by the workload is billed: {error}"));
                 }
                 // Another node may reach the hub. A first start that sets `HF_ENDPOINT` fails in the next arm instead,

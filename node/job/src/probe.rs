@@ -12,7 +12,7 @@ use tokio::sync::{Notify, watch};
 
 use crate::admission::Work;
 use crate::cdi::Edits;
-use crate::confine::{self, Role};
+use crate::confine;
 use crate::context::{JobContext, printable};
 use crate::devices::{Devices, imex};
 use crate::paths::Paths;
@@ -178,19 +178,12 @@ impl Trials {
             start(Trial::Sandbox),
         );
         let none = Edits::default();
-        let mut images = self.check(
-            context,
-            "image",
-            &[Tool::Runc, Tool::Skopeo, Tool::Umoci],
-            &none,
-            || {
-                if sandbox.is_some() || !trial::has_idmapped_mounts(context) {
-                    trial::run(&context.host(), Trial::Image, &none)?;
-                }
-                confine::trial(context, Role::Download, Tool::Skopeo)
-                    .and_then(|()| confine::trial(context, Role::Unpack, Tool::Umoci))
-            },
-        );
+        let mut images = self.check(context, "image", &[Tool::Runc, Tool::Skopeo], &none, || {
+            if sandbox.is_some() || !trial::has_idmapped_mounts(context) {
+                trial::run(&context.host(), Trial::Image, &none)?;
+            }
+            confine::trial(context)
+        });
         if images.is_none() && !(edits.hooks.is_empty() && edits.mounts.is_empty()) {
             let mut hooks =
                 |name, sandboxed| self.check(context, name, &[Tool::Runc], edits, start(Trial::Hooks { sandboxed }));

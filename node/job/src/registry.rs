@@ -273,7 +273,7 @@ pub(crate) fn copy(mut skopeo: Command, flags: &[String], source: &str) -> Comma
     skopeo
         .args(["--tmpdir", confine::DIRECTORY, "copy", "--quiet", "--remove-signatures"])
         .args(flags);
-    // umoci cannot read zstd.
+    // Nodes copy these layers from each other, and unpack only gzip.
     skopeo.args([
         "--dest-compress",
         "--dest-compress-format=gzip",

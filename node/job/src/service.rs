@@ -41,7 +41,7 @@ use crate::paths::{self, Paths};
 use crate::prepare::RunRequirements;
 use crate::scratch::{self, storage};
 use crate::shared::{self, SharedVolume};
-use crate::standby::Standby;
+use crate::standby::{self, Standby};
 use crate::upload::{self, Uploads};
 use crate::voter::{self, Request, Server};
 use crate::{files, fpga, lock, mirror, mount_check, probe, trial, volume, volume_files};
@@ -95,6 +95,7 @@ impl Jobs {
                 .spawn(move || task(&context))?;
         }
         crate::download_cache::start(&context)?;
+        context.runtime.spawn(standby::run(Arc::downgrade(&context)));
         context.runtime.spawn(mirror::run(Arc::downgrade(&context)));
         context.runtime.spawn(shared::keeper::run(Arc::downgrade(&context)));
         let weak_context = Arc::downgrade(&context);

@@ -29,7 +29,7 @@ pub(crate) const EXIT_NOT_STARTED: i32 = 125;
 const POLL: Duration = Duration::from_millis(10);
 /// Lines that an error keeps from each end of a log.
 const END_LINES: usize = 3;
-/// Marks of the log records below the level of errors, in logrus and in umoci.
+/// Marks of the log records below the level of errors, in logrus and in apex/log.
 const CHATTER: [&str; 4] = [" level=debug ", " level=info ", " level=warning ", "  • "];
 
 /// A file's inode and change time, which differ once it is replaced or edited.

@@ -29,6 +29,7 @@ use serde_json::{Value, json};
 use crate::admission::Work;
 use crate::context::{JobContext, printable};
 use crate::download_cache::{self, Key};
+use crate::next_start::Target;
 use crate::registry::{self, Registry};
 use crate::scratch::storage;
 use crate::secret::{self, Keys, Owner, REGISTRY_AUTH, Values};
@@ -52,6 +53,8 @@ pub(crate) enum Request {
     },
     /// Returns the `Values` that a lease needs, to a node that it is placed on. A standby node gets only the registry login.
     Reveal(LeaseId),
+    /// Returns the registry login of a service or a workspace, to a node that prefetches its image.
+    RevealLogin(Target),
     /// Returns a tenant's `Values` for buckets, to a node that may vote or that holds one of its mirrored volumes.
     RevealBucket(TenantId),
     /// The same for one of its users.
@@ -71,6 +74,8 @@ pub(crate) enum Request {
     HasImage(TenantId, String),
     /// Returns the node's `Status` of a download.
     Download(Key),
+    /// Returns the version that the node has of a download's source, if any.
+    DownloadVersion(Key),
     /// Returns the node elected to download from the origin, excluding the listed nodes, which have failed.
     Elect(Key, Vec<NodeId>),
     /// Returns the `NodeStorage` of a tenant.
@@ -158,6 +163,7 @@ fn handle(context: &JobContext, from: NodeId, index: u64, request: Request) -> R
             Ok(json!(Keys::load(&context.data)?.seal(&tenant, &name, value, nonce)))
         }
         Request::Reveal(lease) => Ok(json!(open_for_lease(context, &state, from, lease)?)),
+        Request::RevealLogin(target) => open_for_prefetch(context, &state, from, &target),
         Request::Resolve {
             tenant,
             reference,
@@ -186,6 +192,7 @@ fn handle(context: &JobContext, from: NodeId, index: u64, request: Request) -> R
         Request::RevealUserBucket(tenant, user) => open_for_mirror(context, &state, from, &tenant, Some(&user)),
         Request::HasImage(tenant, pinned) => Ok(json!(context.has_image(&tenant, &pinned))),
         Request::Download(key) => Ok(json!(download_cache::status(context, &key))),
+        Request::DownloadVersion(key) => Ok(json!(download_cache::version(context, &key))),
         Request::Elect(key, failed) => Ok(json!(download_cache::elect(key, from, &failed))),
         // The server starts the task, now that the state has caught up.
         Request::HandOverLogs => Ok(Value::Null),
@@ -255,6 +262,20 @@ fn open_for_lease(context: &JobContext, state: &State, from: NodeId, lease: Leas
         values.insert(name.to_owned(), Keys::load(&context.data)?.open(tenant, name, sealed)?);
     }
     Ok(values)
+}
+
+fn open_for_prefetch(context: &JobContext, state: &State, from: NodeId, target: &Target) -> Result<Value, JobError> {
+    if !target.nodes(state).contains(&from) {
+        return Err(JobError::Invalid("this node is not to prefetch that image".to_owned()));
+    }
+    let (tenant, entity) = (target.tenant(), target.entity());
+    let owner = Owner::new(state, tenant, state.ownership(&entity).owner);
+    Ok(json!(open(
+        context,
+        state,
+        tenant,
+        &owner.credentials(state, &[REGISTRY_AUTH])
+    )?))
 }
 
 fn open_for_mirror(

@@ -195,11 +195,29 @@ def test_an_image_with_extended_attributes_runs(tenant, tmp_path, name):
     assert tenant.run("cat /marked", "--image", with_layer(tmp_path, name, members)) == "content"
 
 
-def test_an_image_whose_own_attributes_cannot_be_kept_is_rejected(tenant, tmp_path):
-    headers = {f"SCHILY.xattr.{name}": "value" for name in ("user.note", "security.ima")}
-    archive = with_layer(tmp_path, "mixed", [("marked", b"", {"pax_headers": headers})])
-    code, error = tenant.fails(*run_args("true", "--image", archive))
-    assert code == 126 and "rebuild it without" in error
+def test_an_image_keeps_its_own_attributes_and_none_for_the_hosts_kernel(tenant, rental, tmp_path):
+    # CAP_DAC_OVERRIDE and CAP_FOWNER, whose bits are a newline.
+    capability = "\1\0\0\2\n" + "\0" * 15
+    own = {"user.note": "value", "security.capability": capability}
+    attributes = own | dict.fromkeys(["security.ima", "trusted.overlay.redirect"], "value")
+    headers = {f"SCHILY.xattr.{name}": value for name, value in attributes.items()}
+    archive = with_layer(tmp_path, "mixed", [(tenant.name, b"content", {"pax_headers": headers, "uid": 7})])
+    assert tenant.run(f"cat /{tenant.name}", "--image", archive, "--zone=a") == "content"
+    [path] = rental.nodes[0].data.glob(f"executor/images/*/rootfs/{tenant.name}")
+    assert {name: os.getxattr(path, name).decode() for name in os.listxattr(path)} == own
+
+
+def test_a_layers_symlinks_lead_nowhere_but_into_the_image(tenant, work):
+    outside = work.parent / "outside"
+    (outside / "kept").write_text("host")
+    members = [
+        ("out", b"", {"type": tarfile.SYMTYPE, "linkname": str(outside)}),
+        ("out/.wh.kept", b"", {}),
+        ("out/new", b"image", {}),
+        ("hard", b"", {"type": tarfile.LNKTYPE, "linkname": "out/new"}),
+    ]
+    assert tenant.run(f"cat {outside}/new /hard", "--image", with_layer(work, "links", members)) == "imageimage"
+    assert [path.name for path in outside.iterdir()] == ["kept"]
 
 
 def test_a_private_ca_may_be_a_symlink(work):
@@ -212,8 +230,8 @@ def test_a_private_ca_may_be_a_symlink(work):
 
 
 def test_a_node_whose_programs_fail_under_confinement_offers_no_images(tmp_path):
-    (tmp_path / "umoci").write_text(f"#!{tmp_path}/hidden/sh\n")
-    (tmp_path / "umoci").chmod(0o755)
+    (tmp_path / "skopeo").write_text(f"#!{tmp_path}/hidden/sh\n")
+    (tmp_path / "skopeo").chmod(0o755)
     with Cluster() as cluster:
         node = cluster.add(*configure(cluster), env={"PATH": f"{tmp_path}:{os.environ['PATH']}"})
         report = wait(lambda: (cluster.view()[node.name].get("host") or {}).get("containers"), "the trial")

@@ -29,7 +29,7 @@ SEEDS = range(int(first or 1), int(last) + 1)
 GPUS, CORES, MEMORY_MIB, DISK_MIB, SCRATCH_MIB = 4, 32, 8192, 700, 150
 # A microdollar for each millisecond.
 PRICE = 3_600_000
-PROGRAMS = ("runc", "slirp4netns", "nft", "ip", "skopeo", "umoci")
+PROGRAMS = ("runc", "slirp4netns", "nft", "ip", "skopeo")
 # A workload that appends timestamps to a journal file outside the cluster, until the file LEASE.done exists.
 JOURNAL = """until [ -e /journal/$HOLDFAST_LEASE.done ]; do
     echo $HOLDFAST_EPOCH.$HOLDFAST_ATTEMPT $(cut -d' ' -f1 /proc/uptime) >>/journal/$HOLDFAST_LEASE-$HOLDFAST_RANK
@@ -227,7 +227,7 @@ def check_fault_attribution(testbed, seed, archive):
     assert_nodes_healthy(cluster)
 
     # The job prefers the node that fails. That node loses power, or one of its helper programs breaks.
-    fault = ("slirp4netns", "power", "runc", "nft", "umoci", "ip")[seed % 6]
+    fault = ("slirp4netns", "power", "runc", "nft", "skopeo", "ip")[seed % 6]
     gpus = 2 if fault in ("nft", "ip") or rng.random() < 0.3 else 1
     flags = [
         *testbed.volume,
@@ -236,7 +236,7 @@ def check_fault_attribution(testbed, seed, archive):
         gpus,
         "--failover-after=0",
     ]
-    flags += ["--image", archive] if fault == "umoci" or rng.random() < 0.5 else []
+    flags += ["--image", archive] if fault == "skopeo" or rng.random() < 0.5 else []
     if fault != "power":
         (program := testbed.programs[-1] / fault).unlink()
         program.write_text("#!/bin/sh\necho Error: a library is missing >&2; exit 127\n")

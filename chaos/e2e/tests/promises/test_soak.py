@@ -163,7 +163,7 @@ def fault_round(testbed, rng):
     call("mount", "-o", f"remount,size={DISK_MIB}m", disk)
     # A node probes its helper programs again when it starts.
     testbed.cluster.nodes[-1].power_off()
-    # With the image unpacked, a later round would not need the `umoci` that it breaks.
+    # With the image unpacked, a later round would not need the `skopeo` that it breaks.
     for image in testbed.cluster.nodes[-1].data.glob("executor/images/*/"):
         shutil.rmtree(image)
     for program in testbed.programs[-1].iterdir():

@@ -3,14 +3,16 @@
 use std::cell::Cell;
 use std::io::{self, Read};
 
-use super::staging::Staging;
+use super::Preview;
+use super::staging::{LAYOUT_DIR, Staging};
 use crate::context::JobContext;
 use crate::download::{self, Source, Watch};
 use crate::registry::Registry;
 use crate::scratch;
 use crate::tree::{Dir, Entry};
 
-const LAYOUT_DIR: &str = "layout";
+/// More than a usual manifest or configuration.
+const SMALL_BYTES_MAX: u64 = 1 << 20;
 const MEASURE_EVERY_MS: u64 = 1_000;
 
 pub(super) struct Layout<'a> {
@@ -18,7 +20,8 @@ pub(super) struct Layout<'a> {
     pub(super) registry: Registry<'a>,
     pub(super) staging: &'a Staging<'a>,
     /// Reports progress, and fails once the pull must stop.
-    pub(super) check: &'a dyn Fn() -> io::Result<()>,
+    pub(super) check: &'a (dyn Fn() -> io::Result<()> + Sync),
+    pub(super) preview: Option<Preview<'a>>,
 }
 
 impl Source for Layout<'_> {
@@ -28,14 +31,21 @@ impl Source for Layout<'_> {
         let (work, next_ms) = (&self.staging.work, Cell::new(0));
         self.staging.reset_rate();
         self.staging.is_copied.set(false);
-        let copied = self.registry.copy(work, &|| {
+        let check = || {
             if self.context.clock.boot_ms() >= next_ms.get() {
                 watch(scratch::usage(work))?;
                 next_ms.set(self.context.clock.boot_ms() + MEASURE_EVERY_MS);
             }
             (self.check)().and_then(|()| self.staging.check_rate())
+        };
+        let copied = std::thread::scope(|scope| {
+            if let Some(preview) = self.preview {
+                let look_up = move || self.registry.config(self.check).map(preview);
+                std::thread::Builder::new().spawn_scoped(scope, look_up)?;
+            }
+            self.registry.copy(work, &check)
         });
-        // umoci must see neither the credentials nor the leftovers of an abandoned download.
+        // Only a complete layout stays: neither the credentials, nor the leftovers of an abandoned download.
         let mut leftovers = scratch::children(work);
         leftovers.retain(|path| copied.is_err() || !path.ends_with(LAYOUT_DIR));
         scratch::delete(&leftovers);
@@ -45,6 +55,11 @@ impl Source for Layout<'_> {
             entries.extend(file.map(|_| download::entry(found.path, found.kind)));
             Ok(())
         })?;
+        // Another node then gets the configuration first, and the layer that takes longest to unpack next.
+        entries.sort_by_key(|entry| match download::bytes_of(entry) {
+            ..=SMALL_BYTES_MAX => 0,
+            bytes => u64::MAX - bytes,
+        });
         Ok(Some(entries))
     }
 

@@ -8,8 +8,8 @@ use std::path::{Path, PathBuf};
 use holdfast_base::tool::Tool;
 use holdfast_executor::supervisor::setup::IdMap;
 
-use super::ROOT_DIR;
 use super::staging::Staging;
+use crate::layers::ROOT_DIR;
 use crate::preparation::Preparation;
 use crate::scratch::{self, storage};
 use crate::tool;

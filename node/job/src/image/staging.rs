@@ -1,15 +1,19 @@
 //! The directory in which an image is downloaded and unpacked, and its size limit.
 
-use std::cell::Cell;
 use std::fs::{self, File};
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
+use serde_json::Value;
+
 use crate::context::{IMAGES_DIR, size};
-use crate::preparation::Preparation;
+use crate::layers::ROOT_DIR;
+use crate::preparation::{Preparation, SyncCell};
 use crate::scratch::{self, Disk};
 use crate::tree::Dir;
 
+pub(super) const LAYOUT_DIR: &str = "layout";
+pub(super) const BLOBS_DIR: &str = "layout/blobs/sha256";
 /// More than any manifest or image configuration.
 const JSON_BYTES_MAX: u64 = 8 << 20;
 /// Falling free space triggers a new measurement only after at least `1 / STEPS` of the limit.
@@ -24,17 +28,17 @@ const STALL: (u64, u64) = (1 << 20, 120_000);
 pub(super) struct Staging<'a> {
     preparation: &'a Preparation<'a>,
     root: PathBuf,
-    /// The directory that confined programs see. It is untrusted, so the daemon reads it only through [`Self::open`].
+    /// The directory that skopeo sees. It is untrusted, so the daemon reads it only through [`Self::open`].
     pub(super) work: PathBuf,
+    /// The directory that the unpacking sees, which is as untrusted.
+    pub(super) unpacked: PathBuf,
     /// The layers came from a cached copy rather than from the registry.
-    pub(super) is_copied: Cell<bool>,
+    pub(super) is_copied: SyncCell<bool>,
     /// The directory cannot be over its limit while more than this is free.
-    safe_above: Cell<u64>,
-    next_ms: Cell<u64>,
-    /// Bytes that [`Self::watch`] has passed on.
-    scanned: Cell<u64>,
+    safe_above: SyncCell<u64>,
+    next_ms: SyncCell<u64>,
     /// The size and time at the last check of the download rate.
-    downloaded: Cell<(u64, u64)>,
+    downloaded: SyncCell<(u64, u64)>,
 }
 
 impl<'a> Staging<'a> {
@@ -44,13 +48,14 @@ impl<'a> Staging<'a> {
         let staging = Self {
             preparation,
             work: root.join("work"),
+            unpacked: root.join("unpacked"),
             root,
-            is_copied: Cell::new(false),
-            safe_above: Cell::new(u64::MAX),
-            next_ms: Cell::new(0),
-            scanned: Cell::new(0),
-            downloaded: Cell::default(),
+            is_copied: SyncCell::new(false),
+            safe_above: SyncCell::new(u64::MAX),
+            next_ms: SyncCell::new(0),
+            downloaded: SyncCell::default(),
         };
+        fs::create_dir(&staging.unpacked)?;
         fs::create_dir(&staging.work).map(|()| staging)
     }
 
@@ -96,19 +101,17 @@ impl<'a> Staging<'a> {
     pub(super) fn remaining_bytes(&self, used: u64) -> io::Result<u64> {
         let context = self.preparation.context;
         let limit = Disk::of(context).image_limit(context);
-        limit.checked_sub(used).ok_or_else(|| {
-            self.preparation.is_error_permanent.set(true);
-            let why = format!(
-                "its layers and files take more than {}, which is this node's limit for an image",
-                size(limit)
-            );
-            io::Error::new(io::ErrorKind::FileTooLarge, why)
-        })
+        limit.checked_sub(used).ok_or_else(|| self.too_large())
     }
 
-    /// Wraps a layer's content, which may decompress to any size, so that reading it ends at the limit or with the pull.
-    pub(super) fn watch(&self, content: impl Read) -> impl Read {
-        StagingReader(self, content)
+    pub(super) fn too_large(&self) -> io::Error {
+        let context = self.preparation.context;
+        self.preparation.is_error_permanent.set(true);
+        let why = format!(
+            "its layers and files take more than {}, which is this node's limit for an image",
+            size(Disk::of(context).image_limit(context))
+        );
+        io::Error::new(io::ErrorKind::FileTooLarge, why)
     }
 
     /// Opens a regular file without following symlinks.
@@ -116,19 +119,42 @@ impl<'a> Staging<'a> {
         Dir::open(&self.work, None)?.read(path)
     }
 
-    pub(super) fn read_json(&self, path: &Path) -> io::Result<serde_json::Value> {
-        let file = io::BufReader::new(self.open(path)?.take(JSON_BYTES_MAX));
-        Ok(serde_json::from_reader(file)?)
+    fn read(&self, path: &Path) -> io::Result<Vec<u8>> {
+        let mut content = Vec::new();
+        self.open(path)?.take(JSON_BYTES_MAX).read_to_end(&mut content)?;
+        Ok(content)
+    }
+
+    /// The hexadecimal digits of a digest.
+    pub(super) fn sha256(digest: &Value) -> io::Result<&str> {
+        let digits = digest.as_str().and_then(|digest| digest.strip_prefix("sha256:"));
+        let digits = digits.filter(|digits| digits.len() == 64 && digits.bytes().all(|byte| byte.is_ascii_hexdigit()));
+        digits.ok_or_else(|| io::Error::other("unsupported digest"))
+    }
+
+    /// Returns the layout's manifest and configuration, each verified against its digest.
+    pub(super) fn read_image(&self) -> io::Result<(Value, Value)> {
+        let blob = |descriptor: &Value| {
+            let digest = Self::sha256(&descriptor["digest"])?;
+            let content = self.read(&Path::new(BLOBS_DIR).join(digest))?;
+            match hex::encode(ring::digest::digest(&ring::digest::SHA256, &content)) == digest {
+                true => Ok(serde_json::from_slice::<Value>(&content)?),
+                false => Err(io::Error::other(format!("sha256:{digest} does not match its digest"))),
+            }
+        };
+        let index: Value = serde_json::from_slice(&self.read(&Path::new(LAYOUT_DIR).join("index.json"))?)?;
+        let manifest = blob(&index["manifests"][0])?;
+        blob(&manifest["config"]).map(|config| (manifest, config))
     }
 
     /// Moves the unpacked `rootfs` and its configuration to `directory`. No confined program may still run.
-    pub(super) fn finish(&self, config: &serde_json::Value, directory: &Path) -> io::Result<()> {
+    pub(super) fn finish(&self, config: &Value, directory: &Path) -> io::Result<()> {
         self.measure()?;
         // A symlink in its place would make any directory of the host the container's root.
-        Dir::open(&self.work, None)?.descend("rootfs".as_ref())?;
+        Dir::open(&self.unpacked, None)?.descend(ROOT_DIR.as_ref())?;
         let image = self.root.join("image");
         fs::create_dir(&image)?;
-        fs::rename(self.work.join("rootfs"), image.join("rootfs"))?;
+        fs::rename(self.unpacked.join(ROOT_DIR), image.join(ROOT_DIR))?;
         fs::write(image.join("config.json"), config.to_string())?;
         let state = (self.preparation.context.state)();
         if self.is_copied.get() && state.present_nodes().any(|node| !state.may_vote(node.spec.node)) {
@@ -143,21 +169,5 @@ impl<'a> Staging<'a> {
 impl Drop for Staging<'_> {
     fn drop(&mut self) {
         scratch::discard(self.preparation.context, &self.root);
-    }
-}
-
-struct StagingReader<'a, 'b, R>(&'a Staging<'b>, R);
-
-impl<R: Read> Read for StagingReader<'_, '_, R> {
-    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        const STEP_BYTES: u64 = 16 << 20;
-        let (staging, count) = (self.0, self.1.read(buffer)?);
-        let before = staging.scanned.get();
-        let after = before + count as u64;
-        staging.scanned.set(after);
-        if before / STEP_BYTES != after / STEP_BYTES {
-            staging.remaining_bytes(after).and_then(|_| staging.check())?;
-        }
-        Ok(count)
     }
 }

@@ -96,6 +96,12 @@ impl Config {
         Self::find_user(self.0["User"].as_str().unwrap_or_default(), root)
     }
 
+    /// The uid of `USER`, unless that takes the image's `/etc/passwd`.
+    pub(crate) fn uid_without_files(&self) -> Option<u32> {
+        let user = self.0["User"].as_str().unwrap_or_default().split(':').next()?;
+        User::find(user, "", "").ok().map(|user| user.uid)
+    }
+
     /// The directory in which its build left settings and caches: `HOME`, or the home of its `USER` or of root.
     pub(crate) fn home(&self, root: &Path) -> Option<PathBuf> {
         let of = |user: io::Result<User>| Some(user.ok()?.account?.1);

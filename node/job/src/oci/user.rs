@@ -22,6 +22,14 @@ pub(crate) fn ids_of(uid: u32) -> IdMap {
     }
 }
 
+/// The host's uid for the files of a container's user.
+pub(crate) fn owner(ids: Option<IdMap>, uid: u32) -> Option<u32> {
+    match ids {
+        Some(ids) if uid != ids.root => ids.on_host(uid),
+        _ => Some(uid),
+    }
+}
+
 /// The user that a workload runs as, in the container's own ids.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct User {

@@ -10,7 +10,9 @@ use std::path::{Path, PathBuf};
 use holdfast_executor::launch_config::CHECKPOINTS_DIR;
 use holdfast_executor::supervisor::record::{self, WORK_DIR};
 use holdfast_executor::supervisor::setup::{IdMap, Setup};
+use holdfast_proto::fields::Fields;
 use holdfast_proto::job::is_mount_point;
+use holdfast_proto::workload::Workload;
 use holdfast_storage::machine::State;
 use holdfast_storage::machine::state::Node;
 
@@ -24,13 +26,20 @@ use crate::scratch;
 use crate::secret::Values;
 use crate::tree::{Dir, normal};
 
+/// Whether a lease runs its image as Docker would: with its entrypoint, as its user, in its directory.
+pub(crate) fn runs_as_docker(workload: &Workload, fields: &Fields) -> bool {
+    // No program's name begins with a dash, so such a command is arguments.
+    let has_command = workload
+        .command
+        .first()
+        .is_some_and(|program| !program.starts_with('-'));
+    !has_command || fields.entrypoint.is_some() || fields.image_args == Some(true)
+}
+
 impl RunRequirements {
-    /// The image, if the lease runs it as Docker would: with its entrypoint, as its user, in its directory.
+    /// The image, if the lease [`runs_as_docker`].
     fn as_docker<'a>(&self, image: Option<&'a UnpackedImage>) -> Option<&'a UnpackedImage> {
-        // No program's name begins with a dash, so such a command is arguments.
-        let program = self.request.work.requested.workload.command.first();
-        let has_command = program.is_some_and(|program| !program.starts_with('-'));
-        image.filter(|_| !has_command || self.fields.entrypoint.is_some() || self.fields.image_args == Some(true))
+        image.filter(|_| runs_as_docker(&self.request.work.requested.workload, &self.fields))
     }
 
     /// Plans the container except for its mounts, which need the run's files, and its devices, which are verified after

@@ -230,6 +230,12 @@ impl Registry<'_> {
         })
     }
 
+    /// Returns the configuration of the image for this node, which a pull gets only after the layers.
+    pub(crate) fn config(&self, check: Check<'_>) -> Option<Value> {
+        let config = self.first_success(|source| self.inspect(source, &self.version, &["--config"], check));
+        serde_json::from_slice(&config.ok()?).ok()
+    }
+
     fn inspect(
         &self,
         source: &Source,

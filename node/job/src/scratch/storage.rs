@@ -74,6 +74,23 @@ pub(crate) fn invalidate_size(path: &Path) {
     lock(&SIZES).remove(path);
 }
 
+fn cache_name(tenant: &TenantId, scope: &str, owner: Option<u32>) -> String {
+    format!("{tenant}.{}{scope}", owner.unwrap_or(0))
+}
+
+/// Creates the cache that [`pin_cache`] will return to a later run. It may be evicted at any time.
+pub(crate) fn create_cache(
+    context: &JobContext,
+    tenant: &TenantId,
+    scope: &str,
+    owner: Option<u32>,
+) -> io::Result<(PathBuf, Dir)> {
+    let (caches, name) = (context.runs.join(CACHES_DIR), cache_name(tenant, scope, owner));
+    let (directory, path) = (Dir::open(&caches, owner)?.create(name.as_ref())?, caches.join(name));
+    quota::limit_cache(&path, (context.state)().storage_quota(tenant))?;
+    Ok((path, directory))
+}
+
 /// Pins and returns a run's cache, creating it if necessary. There is one per tenant, uid and scope.
 pub(crate) fn pin_cache(
     context: &JobContext,
@@ -82,11 +99,7 @@ pub(crate) fn pin_cache(
     scope: &str,
     owner: Option<u32>,
 ) -> io::Result<PathBuf> {
-    let (caches, name) = (
-        context.runs.join(CACHES_DIR),
-        format!("{tenant}.{}{scope}", owner.unwrap_or(0)),
-    );
-    let path = caches.join(&name);
+    let path = context.runs.join(CACHES_DIR).join(cache_name(tenant, scope, owner));
     let quota = (context.state)().storage_quota(tenant);
     if quota.is_some_and(|quota| quota < CACHE_BYTES_MIN) {
         // Programs write to a cache by default, so the run gets its own, in its scratch space.
@@ -100,8 +113,7 @@ pub(crate) fn pin_cache(
         scratch::discard_unused(context, &path);
     }
     scratch::pin(&path, &run.join(CACHE_LINK))?;
-    Dir::open(&caches, owner)?.create(name.as_ref())?;
-    quota::limit_cache(&path, quota)?;
+    create_cache(context, tenant, scope, owner)?;
     if let Some((_, at_ms)) = lock(&SIZES).get_mut(&path) {
         at_ms.get_or_insert(context.clock.boot_ms());
     }
