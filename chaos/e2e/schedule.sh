@@ -16,8 +16,8 @@ ci sweeps sweeps/test_sweeps.py
 nightly upgrade compat/test_upgrade*.py
 nightly api compat/test_{compat,api}.py
 nightly tutorials clients/test_tutorials.py
-nightly clients clients/test_openapi.py # Generating its requests takes five minutes of CPU.
-nightly promises                        # All seeds.
+nightly clients clients/test_openapi.py   # Generating its requests takes five minutes of CPU.
+nightly promises promises/test_filling.py # And all seeds.
 nightly containers containers/test_{images,docker,storage,confinement,buckets,backups,volumes}.py
 nightly console console/test_console{,_arrays,_install}.py
 nightly python python/test_{workspaces_python,upload}.py

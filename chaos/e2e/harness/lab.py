@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
-from cluster import Cluster, Env, Machine, wait
+from cluster import Cluster, Env, Machine, Node, wait
 from services import call
 from tenancy import await_sandboxes, configure
 
@@ -49,6 +49,7 @@ def ip(*commands: str) -> None:
 class Lab:
     cleanup: ExitStack
     namespaces: dict[Machine, str] = field(default_factory=dict)
+    throttled: set[Node] = field(default_factory=set)
 
     def machine(self, *mounts: tuple[Path, str]) -> Machine:
         """Adds a machine, on which each directory of `mounts` covers a path."""
@@ -68,7 +69,28 @@ class Lab:
 
     def connect(self, machine: Machine, connected: bool) -> None:
         """Plugs a machine into the switch, or drops all its packets."""
-        ip(f"link set port{list(self.namespaces).index(machine) + 1} {'master switch' if connected else 'nomaster'}")
+        ip(f"link set {self.port_of(machine)} {'master switch' if connected else 'nomaster'}")
+
+    def port_of(self, machine: Machine) -> str:
+        return f"port{list(self.namespaces).index(machine) + 1}"
+
+    def throttle(self, node: Node, bytes_per_s: int) -> None:
+        """Limits the bulk data that a node receives. Small packets and its other ports are not delayed."""
+        device = f"dev {self.port_of(node.machine)}"
+        commands = [f"class replace {device} parent 1: classid 1:1 htb rate {bytes_per_s}bps burst 128k quantum 65536"]
+        if node not in self.throttled:
+            self.throttled.add(node)
+            rule = f"filter add {device} parent 1: protocol ip"
+            commands = [
+                f"qdisc add {device} root handle 1: htb",
+                *commands,
+                f"qdisc add {device} parent 1:1 bfifo limit 128k",
+                # The IP length is below 512. Class 1:0 bypasses the queue.
+                f"{rule} prio 1 u32 match u16 0 0xfe00 at 2 flowid 1:0",
+                f"{rule} prio 2 u32 match ip dport {node.ports['--bulk-port']} 0xffff flowid 1:1",
+            ]
+        for command in commands:
+            call("tc", *command.split())
 
     @contextmanager
     def on(self, machine: Machine) -> Iterator[None]:
