@@ -90,3 +90,11 @@ need_debian() {
         "$(. /etc/os-release && echo "$VERSION_CODENAME")" "$DEBIAN_ROOT.partial" "$DEBIAN_ROOT.list"
     mv "$DEBIAN_ROOT.partial" "$DEBIAN_ROOT"
 }
+
+# need_weights: downloads a small language model with huggingface_hub's `hf`, and exports its directory as WEIGHTS.
+need_weights() {
+    export WEIGHTS=$CACHE/SmolLM2-135M-Instruct
+    local files=({config,tokenizer,tokenizer_config}.json model.safetensors)
+    (cd "$WEIGHTS" && ls "${files[@]}") &>/dev/null ||
+        hf download HuggingFaceTB/SmolLM2-135M-Instruct "${files[@]}" --local-dir "$WEIGHTS"
+}

@@ -4,9 +4,8 @@
 need_conda llama-server llama.cpp '=*=cpu*'
 model=$CACHE/SmolLM2-135M-Instruct.gguf
 if [[ ! -f $model ]]; then
-    weights=$CACHE/SmolLM2-135M-Instruct
-    hf download HuggingFaceTB/SmolLM2-135M-Instruct {config,tokenizer,tokenizer_config}.json model.safetensors --local-dir "$weights"
-    python chaos/e2e/lib/to_gguf.py "$weights" "$model.partial"
+    need_weights
+    python chaos/e2e/lib/to_gguf.py "$WEIGHTS" "$model.partial"
     mv "$model.partial" "$model"
 fi
 export MODEL=$model

@@ -13,3 +13,9 @@ need_slurm() {
     done
     export REAL_SLURM_PATH=${PATH#"$before:"} PATH=$before
 }
+
+# need_slurm_venv: installs the tools that submit to Slurm, and PyTorch, as the virtual environment `slurm`.
+need_slurm_venv() {
+    need_venv slurm pytest==9.2.0 submitit==1.5.4 hydra-core==1.3.8 hydra-submitit-launcher==1.2.0 snakemake==9.27.2 \
+        snakemake-executor-plugin-slurm==2.8.0 dask-jobqueue==0.9.0 torch==2.16.0 lightning==2.6.6
+}

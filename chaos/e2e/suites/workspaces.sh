@@ -6,7 +6,13 @@ need_apt openssh-client openssl rsync curl chromium fonts-wqy-microhei libfaketi
 need_programs docker-registry
 need_conda weed seaweedfs
 need_conda code-server code-server
-need_venv workspaces pytest==9.2.0 playwright==1.66.1 boto3 asyncssh
+# shellcheck source=chaos/e2e/lib/slurm.sh
+source chaos/e2e/lib/slurm.sh
+# Only for its PyTorch, which a test copies into a workspace.
+(need_slurm_venv)
+export TORCH_VENV=$CACHE/venv-slurm
+need_venv workspaces pytest==9.2.0 playwright==1.66.1 boto3 asyncssh huggingface_hub
+need_weights
 need_debian workspace sudo,python3-venv,git,rsync,acl,attr,libcap2-bin,procps
 need_console_packages
 CODE_SERVER_BIN=$(dirname "$(command -v code-server)")
