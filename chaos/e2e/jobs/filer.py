@@ -127,7 +127,7 @@ def main(records: Path, top: Path) -> None:
                 # The model knows which times must change, but not to what.
                 result["mtimes"] = [os.lstat(path).st_mtime_ns for path in order.get("stamps", [])]
             except (OSError, ValueError, subprocess.CalledProcessError) as error:
-                result = {"error": repr(error)}
+                result = {"error": str(error)}
             print(json.dumps({"began": began, "ended": time.time_ns(), **result}), file=journal)
 
 

@@ -200,7 +200,9 @@ class Model:
 
 
 class Generator:
-    def __init__(self, rng: random.Random) -> None:
+    def __init__(self, rng: random.Random, is_root: bool) -> None:
+        # Any other user must be able to read and write its files.
+        self.owner_bits = 0 if is_root else 0o600
         self.rng, self.numbers = rng, itertools.count()
         # If truncate(2) shortens a file that has not arrived and then extends it, the old data returns. It needs no
         # open, so Holdfast cannot hold it.
@@ -208,6 +210,9 @@ class Generator:
 
     def name(self, directory: str) -> str:
         return str(PurePath(directory, f"{self.rng.choice(NAMES)}{next(self.numbers)}"))
+
+    def mode(self, *others: int) -> int:
+        return self.rng.choice([*MODES, *others]) | self.owner_bits
 
     def content(self, size: int) -> list[int]:
         return [self.rng.getrandbits(32), size]
@@ -245,7 +250,7 @@ class Generator:
             orders.append({"op": "link", "path": path, "to": self.name(rng.choice(directories))})
             orders.append({"op": "symlink", "path": self.name("small"), "target": rng.choice([f"../{path}", "/none"])})
         for path in rng.sample(files, 60):
-            orders.append({"op": "chmod", "path": path, "mode": rng.choice([*MODES, 0, 0o4755, 0o2755])})
+            orders.append({"op": "chmod", "path": path, "mode": self.mode(0, 0o4755, 0o2755)})
             orders.append({"op": "touch", "path": path, "mtime": rng.randrange(1 << 60)})
         return [*orders, {"op": "create", "path": "small/empty"}]
 
@@ -286,7 +291,7 @@ class Generator:
             case "regrow":
                 return [{**order, "op": "truncate", "size": to} for to in (0, size)]
             case "chmod":
-                return [{**order, "mode": rng.choice(MODES)}]
+                return [{**order, "mode": self.mode()}]
             case "touch":
                 return [{**order, "mtime": rng.randrange(1 << 60)}]
             case "label":

@@ -22,7 +22,7 @@ RESERVE_MIB = 50
 class Scenario(Filling):
     def __init__(self, site, kind, rng, is_patient):
         super().__init__(site, kind)
-        self.rng, self.generator, self.is_patient = rng, Generator(rng), is_patient
+        self.rng, self.generator, self.is_patient = rng, Generator(rng, is_root=kind != "volume"), is_patient
         self.do(*self.generator.tree(LARGE_MIB))
 
     def operations(self, kinds, large=0.0, syncs=0.0):

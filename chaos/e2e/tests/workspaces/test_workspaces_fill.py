@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from cluster import wait
+from cluster import processes, wait, with_descendants
 from fill_model import BY_PATH, MIB, WRITES, Generator, differences
 from filling import CRAWL, STALLED, UNLIMITED, WALK, Filling, scan, site
 from services import call
@@ -29,7 +29,7 @@ def testbed():
 
 
 def populate(testbed, kind, large_mib, top=""):
-    it, generator = Filling(testbed, kind, top), Generator(random.Random(1))
+    it, generator = Filling(testbed, kind, top), Generator(random.Random(1), is_root=kind != "volume")
     it.do(*generator.tree(large_mib))
     return it, generator
 
@@ -42,7 +42,10 @@ def large_files(it):
 
 
 def waits_in_open(node):
-    for pid in node.workload_pids():
+    """Also finds the processes of `exec`, which have supervisors of their own."""
+    live = processes()
+    supervisors = [pid for pid, (_, args) in live.items() if f"{node.data}/executor/" in " ".join(args[2:4])]
+    for pid in with_descendants(supervisors, live):
         with suppress(OSError):
             if "fanotify_handle_event" in Path(f"/proc/{pid}/wchan").read_text():
                 return True
