@@ -194,22 +194,21 @@ def test_a_takeover_repairs_a_standby_copy_that_was_changed(testbed):
     it, _ = populate(testbed, "plain", 24)
     it.stop()
     tree = standby_of(it)
-    files = [path for path in sorted(tree.rglob("*")) if not path.is_symlink() and path.is_file()]
-    files = random.Random(1).sample([path for path in files if path.stat().st_size > 100], 8)
-    for path in (files[0], tree / large_files(it)[0]):
-        before = path.stat()
-        with path.open("r+b") as file:
-            file.write(bytes(50))
-        os.utime(path, ns=(before.st_atime_ns, before.st_mtime_ns))
-    files[1].unlink()
-    files[2].chmod(0o4777)
-    os.setxattr(files[3], "user.origin", b"changed")
-    os.truncate(files[4], 10)
-    files[5].replace(files[6])
-    os.link(files[7], tree / "small/extra")
-    (link := next(path for path in tree.glob("small/*") if path.is_symlink())).unlink()
-    link.symlink_to("elsewhere")
-    (tree / "large/bin").rename(tree / "large/moved")
-    (tree / "large/bin").symlink_to("moved")
-    (tree / "small").chmod(0o700)
+    # Nothing below a changed directory is reused, so names change only in the deepest.
+    leaf = tree / max(it.model.now.paths("directory"), key=lambda path: path.count("/"))
+    files = [path for path in sorted(leaf.iterdir()) if path.stat().st_size > 100]
+    files[0].unlink()
+    files[1].replace(files[2])
+    (leaf / "extra").write_text("extra")
+    files[3].unlink()
+    files[3].symlink_to("extra")
+    files = [tree / path for path in large_files(it)]
+    before = files[0].stat()
+    with files[0].open("r+b") as file:
+        file.write(b"changed")
+    os.utime(files[0], ns=(before.st_atime_ns, before.st_mtime_ns))
+    files[1].chmod(0o4777)
+    os.setxattr(files[2], "user.origin", b"changed")
+    os.truncate(files[3], 10)
+    os.link(files[4], leaf / "link")
     take_over(it, tree)
