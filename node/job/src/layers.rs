@@ -147,10 +147,9 @@ fn unpack(socket: BorrowedFd<'_>, directory: &Path, limit: u64) -> io::Result<()
             }
             continue;
         };
-        let early = started.remove(&inode).and_then(|(blob, result)| {
-            blob.set(Status::Complete);
-            result.recv().ok()?.ok()
-        });
+        // The download has ended. A worker that still waited for data would keep this layer from its turn.
+        started.values().for_each(|(blob, _)| blob.set(Status::Complete));
+        let early = started.remove(&inode).and_then(|(_, result)| result.recv().ok()?.ok());
         let spool = match early.filter(|spool| spool.digest == digest) {
             Some(spool) => budget.spend(spool.bytes).map(|()| spool)?,
             None => Spool::write(&Blob::new(file, Status::Complete), directory, &budget)?,

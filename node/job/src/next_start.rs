@@ -74,7 +74,8 @@ impl Target {
             Self::Workspace(name) => {
                 let runs_images = |node: &&NodeId| {
                     let containers = state.host_of(**node).and_then(|host| host.containers.as_ref());
-                    containers.is_some_and(|containers| containers.image_problem.is_none())
+                    state.is_in_service(**node)
+                        && containers.is_some_and(|containers| containers.image_problem.is_none())
                 };
                 let holders = &state.volume(name).ok()?.head()?.holders;
                 Some(holders.iter().filter(runs_images).copied().collect())

@@ -106,7 +106,7 @@ impl<'a> Preparation<'a> {
                 PREPARE_MS_MAX / 60_000
             )));
         }
-        if self.is_speculative() && !scratch::Disk::of(self.context).can_cache(bytes) {
+        if self.is_speculative() && !scratch::Disk::of(self.context).can_spare(bytes) {
             return Err(io::Error::other("the node's disk has no space to spare"));
         }
         if self.prefetch.is_some() {

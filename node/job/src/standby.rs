@@ -119,7 +119,7 @@ fn template_of(state: &State, target: &Target) -> Option<InstanceTemplate> {
 
 /// Prefetches for services and workspaces, one item at a time, until the node ends.
 pub(crate) async fn run(context: Weak<JobContext>) {
-    let (mut wanted, mut tried, mut index) = (BTreeSet::new(), BTreeSet::new(), 0);
+    let (mut wanted, mut tried, mut index, mut last_tenant) = (BTreeSet::new(), BTreeSet::new(), 0, None);
     loop {
         tokio::time::sleep(aligned(ROUND)).await;
         let Some(context) = context.upgrade() else { return };
@@ -130,11 +130,22 @@ pub(crate) async fn run(context: Weak<JobContext>) {
             drop(state);
         }
         tried.retain(|item| wanted.contains(item));
-        let next = wanted.intersection(&before).find(|item| !tried.contains(*item));
+        // Tenants take turns.
+        let turn = |item: &&Item| {
+            (
+                Some(item.target.tenant()) <= last_tenant.as_ref(),
+                item.target.tenant().clone(),
+            )
+        };
+        let next = wanted
+            .intersection(&before)
+            .filter(|item| !tried.contains(*item))
+            .min_by_key(turn);
         let Some(item) = next.filter(|_| (context.permitted)()).cloned() else {
             continue;
         };
         tried.insert(item.clone());
+        last_tenant = Some(item.target.tenant().clone());
         let task = move |context: &JobContext| {
             if let Err(error) = fetch(context, &item) {
                 tracing::info!(target = ?item.target, model = item.model, %error, "not prefetched");

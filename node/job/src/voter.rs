@@ -268,6 +268,10 @@ fn open_for_prefetch(context: &JobContext, state: &State, from: NodeId, target: 
     if !target.nodes(state).contains(&from) {
         return Err(JobError::Invalid("this node is not to prefetch that image".to_owned()));
     }
+    // A worker could make itself a spare node by what it reports. It prefetches from peers and public registries.
+    if !state.may_vote(from) {
+        return Ok(json!(Values::new()));
+    }
     let (tenant, entity) = (target.tenant(), target.entity());
     let owner = Owner::new(state, tenant, state.ownership(&entity).owner);
     Ok(json!(open(

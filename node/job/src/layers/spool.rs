@@ -158,7 +158,12 @@ fn for_each_entry(
     stream: &mut Stream<'_>,
     mut visit: impl FnMut(&ParsedEntry<'_>, Extents<'_>, &mut dyn BufRead) -> io::Result<()>,
 ) -> io::Result<()> {
-    let (mut parser, mut headers) = (Parser::new(Limits::default()), Vec::new());
+    // The size of the headers bounds a sparse file's map.
+    let limits = Limits {
+        max_sparse_entries: HEADER_BYTES_MAX,
+        ..Limits::default()
+    };
+    let (mut parser, mut headers) = (Parser::new(limits), Vec::new());
     // A time before 1970 is one.
     parser.set_ignore_pax_errors(true);
     parser.set_allow_empty_path(true);
@@ -241,7 +246,8 @@ fn create(
 
 fn write_file(file: &File, (size, extents): Extents<'_>, content: &mut dyn BufRead) -> io::Result<()> {
     let (mut position, mut dirty) = (0, 0);
-    for extent in extents {
+    // GNU tar ends a map with an empty extent at the file's size.
+    for extent in extents.iter().filter(|extent| extent.length > 0) {
         let end = extent.offset.checked_add(extent.length).filter(|end| *end <= size);
         let end = end.ok_or_else(|| io::Error::other("its sparse map exceeds its size"))?;
         position = extent.offset;

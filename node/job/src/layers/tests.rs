@@ -189,7 +189,7 @@ fn links_times_and_binary_attributes_are_kept() {
 #[test]
 fn a_sparse_file_has_its_holes_and_they_count() {
     let sparse = |size: &str| {
-        let mut content = b"1\n2\n3\n".to_vec();
+        let mut content = format!("2\n2\n3\n{size}\n0\n").into_bytes();
         content.resize(512, 0);
         content.extend(b"abc");
         let version = [("GNU.sparse.major", &b"1"[..]), ("GNU.sparse.minor", b"0")];

@@ -165,7 +165,10 @@ impl Repository<'_> {
                     .strip_suffix(variant)
                     .is_some_and(|rest| !rest.ends_with(char::is_alphanumeric))
             };
-            if variant.as_ref().is_none_or(has) {
+            // A vision model needs its projector with any quantization.
+            if model.rsplit('/').next().is_some_and(|name| name.starts_with("mmproj")) {
+                files.push((*path).to_owned());
+            } else if variant.as_ref().is_none_or(has) {
                 files.push((*path).to_owned());
                 models.insert(model);
             }

@@ -98,6 +98,11 @@ impl Disk {
         !self.is_under_pressure()
     }
 
+    /// Whether `bytes` that may never be used fit, and leave a margin before the next write triggers eviction.
+    pub(crate) fn can_spare(self, bytes: u64) -> bool {
+        self.can_cache(bytes.saturating_add(self.soft_threshold()))
+    }
+
     /// Soft free-space threshold: below it, a sandboxed tenant over its fair share may write no more. Leaves time to
     /// stop a fast writer.
     pub(super) fn soft_threshold(self) -> u64 {

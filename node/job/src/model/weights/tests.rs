@@ -64,6 +64,7 @@ fn gguf_is_selected_if_it_is_the_only_format_and_the_variant_leaves_one_model() 
     for (command, listed, expected) in [
         ("", "m.gguf", "m.gguf"),
         ("", shards, shards),
+        ("", "m-F16.gguf mmproj-F16.gguf", "m-F16.gguf mmproj-F16.gguf"),
         ("", "m.gguf model.safetensors", "model.safetensors"),
         ("--variant q4_k", &all, "m-Q4_K.gguf"),
         ("--variant F16", &all, "m-F16.gguf"),
