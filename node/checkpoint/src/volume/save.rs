@@ -141,16 +141,23 @@ impl Volumes {
             .ok_or(Error::Fenced)
     }
 
+    /// `None` if the working copy is lost.
+    async fn capture(&self, capture: Capture) -> Result<Option<Captured>> {
+        let (engine, directories) = (self.engine.clone(), self.directories.clone());
+        let run = move || match directories.is_intact(&capture.directory) {
+            true => directories
+                .capture(&capture, engine.write_bundle(&capture.tenant)?)
+                .map(Some),
+            false => Ok(directories.never_ran(capture.run).then(Captured::default)),
+        };
+        self.engine.context.runtime.blocking(run).await
+    }
+
     /// The caller holds the directory's lock.
     pub(super) async fn save(&self, id: LeaseId, copy: WorkingCopy, mode: Mode) -> Result<()> {
         let context = &self.engine.context;
-        let tenant = context
-            .state()
-            .volume_by_id(id)
-            .ok_or(Error::Fenced)?
-            .name
-            .tenant
-            .clone();
+        let tenant = context.state().volume_by_id(id).map(|found| found.name.tenant.clone());
+        let tenant = tenant.ok_or(Error::Fenced)?;
         let _permits = self.acquire_permits(&tenant).await;
         let state = context.state();
         let (volume, taken) = (
@@ -171,16 +178,7 @@ impl Volumes {
             run: run_of(copy),
             head,
         };
-        let (engine, directories) = (self.engine.clone(), self.directories.clone());
-        let captured = context
-            .runtime
-            .blocking(move || match directories.is_intact(&capture.directory) {
-                true => directories
-                    .capture(&capture, engine.write_bundle(&capture.tenant)?)
-                    .map(Some),
-                false => Ok(directories.never_ran(run_of(copy)).then(Captured::default)),
-            });
-        let Captured { written, warning } = match captured.await? {
+        let Captured { written, warning } = match self.capture(capture).await? {
             Some(captured) => captured,
             None if is_live => return Err(Error::at(&self.directory(id))(ErrorKind::NotFound.into())),
             None => return self.report(volume, copy, SaveReport::Lost).await,
@@ -189,14 +187,10 @@ impl Volumes {
             true => head == Some(written.shard.root),
             false => volume.files.shards().any(|shard| shard.root == written.shard.root),
         };
+        // Nothing has changed since the snapshot that its only lender stores.
         let is_waiting = |written: &Written| {
-            written
-                .lenders
-                .as_ref()
-                .is_some_and(|lenders| needs_two && lenders.len() < 2)
-                && volume
-                    .head()
-                    .is_some_and(|head| head.root == written.shard.root && ready(&head.holders) == 1)
+            let head = volume.head().filter(|head| head.root == written.shard.root);
+            needs_two && written.lenders.is_some() && head.is_some_and(|head| ready(&head.holders) == 1)
         };
         if written.as_ref().is_some_and(is_waiting) {
             return Ok(());

@@ -113,7 +113,7 @@ fn placeholder_address(buffer: &mut [u8]) -> io::Result<u64> {
     let stat = procfs::process::Process::myself().and_then(|myself| myself.stat());
     let end = stat.map_err(io::Error::other)?.arg_end;
     // The argument is followed by a NUL.
-    let address = end.and_then(|end| (end as u64).checked_sub(buffer.len() as u64 + 1));
+    let address = end.and_then(|end| end.checked_sub(buffer.len() as u64 + 1));
     let address = address.ok_or(io::ErrorKind::Unsupported)?;
     File::open(SELF_MEMORY)?.read_exact_at(buffer, address)?;
     match is_placeholder(buffer) {

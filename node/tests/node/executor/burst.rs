@@ -10,11 +10,11 @@ fn arguments(pid: i32) -> Vec<String> {
 }
 
 /// Launches eight runs at once.
-fn burst(fixture: &Fixture, script: &str) -> Vec<Box<SupervisorHandle>> {
+fn burst(fixture: &Fixture, script: &str) -> Vec<SupervisorHandle> {
     let launch = |attempt| fixture.launch(&fixture.spec(&format!("1-1-e1-a{attempt}"), script));
     thread::scope(|scope| {
         let threads: Vec<_> = (1..=8).map(|attempt| scope.spawn(move || launch(attempt))).collect();
-        threads.into_iter().map(|thread| thread.join().unwrap()).collect()
+        threads.into_iter().map(|thread| *thread.join().unwrap()).collect()
     })
 }
 
