@@ -116,7 +116,7 @@ impl Rootfs {
         Ok(())
     }
 
-    /// Removes what is at a path, and creates the directories that it implies.
+    /// Removes what is at a path, and creates the directories that it implies, also in place of files.
     fn vacate(&mut self, path: &Path) -> io::Result<()> {
         if path == self.root {
             return Err(io::Error::other("the root must be a directory"));
@@ -124,6 +124,7 @@ impl Rootfs {
         let ancestors = path.ancestors().skip(1);
         let missing = Vec::from_iter(ancestors.take_while(|parent| !self.directories.contains_key(*parent)));
         for parent in missing.into_iter().rev() {
+            self.remove(parent, false)?;
             fs::create_dir(parent)?;
             self.directories.insert(parent.to_owned(), None);
         }

@@ -115,6 +115,7 @@ fn layers_apply_in_their_order() {
         ("a/b=1 c=1 + a=2 c/", "a=2 c/"),
         ("a/b=1 l->a + l/ l/c=2", "a/b=1 l/c=2"),
         ("a=1 l->a + l=2", "a=1 l=2"),
+        ("a=1 + a/b/c=2", "a/b/c=2"),
         // Whiteouts hide only lower layers, wherever they are in their own.
         ("a/b/c=1 d=1 + a/.wh.b= .wh.d= .wh.absent= no/.wh.x=", "a/"),
         ("a=1 + a=2 .wh.a=", "a=2"),
