@@ -17,6 +17,8 @@ use holdfast_checkpoint::snapshot::capture::Tree;
 use holdfast_checkpoint::snapshot::fill::{self, Fill};
 use holdfast_checkpoint::snapshot::{Snapshot, cost_of};
 use holdfast_proto::id::{LeaseId, TenantId};
+use holdfast_proto::lease::LeaseStatus;
+use holdfast_storage::machine::State;
 use holdfast_storage::machine::volume::VolumeRef;
 
 use super::owners::Owners;
@@ -36,6 +38,9 @@ const CHECK_EVERY: Duration = Duration::from_secs(2);
 /// While a volume is written, its updates take a tenth of the time, or else are this far apart.
 const REST_PER_UPDATE: u64 = 10;
 const REST_MS_MAX: u64 = 10 * 60_000;
+/// A start and its fill read from this node's disk. A new copy waits for as long as they should take.
+const START_MS: u64 = 15_000;
+const FILL_BYTES_PER_MS: u64 = 100_000;
 
 /// Orders the start of an update and a takeover.
 static CLAIM: Mutex<()> = Mutex::new(());
@@ -74,6 +79,23 @@ pub(super) fn take(context: &JobContext, tenant: &TenantId, id: LeaseId, snapsho
     })
 }
 
+/// Whether a volume's writer has started so recently that it may still be fetching its files.
+fn may_be_filling(context: &JobContext, state: &State, volume: VolumeRef<'_>) -> bool {
+    let fill_ms = START_MS + volume.head().map_or(0, |head| head.bytes) / FILL_BYTES_PER_MS;
+    let writer = state.writer_of(volume);
+    writer.is_some_and(|lease| context.clock.wall_ms() < lease.since.0 + fill_ms)
+}
+
+/// Whether a lease on this node is waiting for its own files, which come first.
+fn is_restoring(context: &JobContext, state: &State) -> bool {
+    let is_preparing = |id: &LeaseId| {
+        let lease = state.leases.get(id).filter(|_| !state.mounts_of(*id).is_empty());
+        lease.is_some_and(|lease| matches!(lease.status, LeaseStatus::Placed | LeaseStatus::Starting))
+    };
+    let is_filling = |fill: &Arc<Fill>| fill.is_in_use() && fill.progress().is_some_and(|left| left.error.is_none());
+    state.leases_on(context.node).iter().any(is_preparing) || fill::all().iter().any(is_filling)
+}
+
 /// Updates the copies. Ends with the node.
 pub(crate) fn keep(context: &Weak<JobContext>) {
     let mut due_ms = BTreeMap::new();
@@ -85,16 +107,15 @@ pub(crate) fn keep(context: &Weak<JobContext>) {
             let is_resting = due_ms
                 .get(&volume.id())
                 .is_some_and(|(_, has_failed)| *has_failed || (directory.exists() && volume.status.dirty.is_some()));
+            let is_starting = !directory.exists() && may_be_filling(&context, &state, *volume);
             let head = volume
                 .head()
-                .filter(|head| head.bytes >= DEFERRED_BYTES_MIN && !is_resting);
+                .filter(|head| head.bytes >= DEFERRED_BYTES_MIN && !is_resting && !is_starting);
             head.is_some_and(|head| {
                 root_of(&directory, Owners::of(&context, &volume.name.tenant)) != Some(head.root.digest.to_string())
             })
         };
-        // Running workloads' files come first.
-        let is_quiet = |fill: &Arc<Fill>| !fill.is_in_use() || fill.progress().is_none_or(|left| left.error.is_some());
-        let is_idle = rustix::process::geteuid().is_root() && fill::all().iter().all(is_quiet);
+        let is_idle = rustix::process::geteuid().is_root() && !is_restoring(&context, &state);
         let next = state
             .volumes()
             .filter(|volume| is_idle && is_standby_for(&context, &state, *volume))
