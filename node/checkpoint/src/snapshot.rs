@@ -24,6 +24,7 @@ use self::fill::{Fill, Origin, Placeholder};
 use crate::bundle::{Writer, read_with_retries};
 use crate::error::{Error, Result};
 use crate::fetch::Fetcher;
+use crate::listing::path::compare;
 pub use crate::listing::path::components;
 pub use crate::listing::{DEPTH_MAX, ROW_BYTES_MAX, ROWS_MAX};
 use crate::rdma::READ_BYTES;
@@ -126,10 +127,7 @@ pub fn cost_of(rows: &[Row]) -> Cost {
 
 /// Finds a path in a sorted list.
 pub fn find<'a>(rows: &'a [Row], path: &[u8]) -> Option<&'a Row> {
-    rows.get(
-        rows.binary_search_by(|row| components(&row.path).cmp(components(path)))
-            .ok()?,
-    )
+    rows.get(rows.binary_search_by(|row| compare(&row.path, path)).ok()?)
 }
 
 /// Checks that rows form a tree, in which no path leads through a symlink or out of the root. A bucket may have supplied them.
@@ -162,7 +160,7 @@ impl Validator {
         {}
         let is_in_order = self.directories.is_empty() == parent.is_none()
             && self.directories.len() < DEPTH_MAX
-            && (self.rows == 0 || components(&self.last).lt(components(&row.path)));
+            && (self.rows == 0 || compare(&self.last, &row.path).is_lt());
         let is_content_valid = match &row.content {
             Content::File(bytes, extents) => {
                 let end = extents.iter().try_fold(0, |end, (offset, chunk)| {

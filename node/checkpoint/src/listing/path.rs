@@ -1,5 +1,6 @@
 //! Reaches the entries of a tree without following a symlink or exceeding `PATH_MAX`.
 
+use std::cmp::Ordering;
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
@@ -8,6 +9,16 @@ use rustix::fs::{self, Mode, OFlags};
 /// Splits a path. Lists are sorted by this.
 pub fn components(path: &[u8]) -> impl Iterator<Item = &[u8]> {
     path.split(|byte| *byte == b'/')
+}
+
+/// Compares paths as their [`components`] would, several times faster.
+pub fn compare(a: &[u8], b: &[u8]) -> Ordering {
+    let mut at = 0;
+    while at < a.len() && at < b.len() && a[at] == b[at] {
+        at += 1;
+    }
+    let key = |path: &[u8]| path.get(at).map(|byte| (*byte != b'/', *byte));
+    key(a).cmp(&key(b))
 }
 
 /// Opens a directory, unless it is a symlink.
@@ -71,5 +82,21 @@ impl<'a> Cursor<'a> {
             self.open.push((name.to_vec(), open_directory(self.last(), name)?));
         }
         Ok((self.last(), name))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn paths_compare_as_their_components() {
+        let paths = [
+            "", "/", "a", "a/", "a//b", "a/b", "a/b/c", "a b", "a!/b", "a0", "ab", "b", "é",
+        ]
+        .map(str::as_bytes);
+        for (a, b) in paths.iter().flat_map(|a| paths.map(|b| (*a, b))) {
+            assert_eq!(compare(a, b), components(a).cmp(components(b)), "{a:?} {b:?}");
+        }
     }
 }

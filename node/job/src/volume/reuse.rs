@@ -6,9 +6,9 @@ use std::path::Path;
 
 use holdfast_base::share::Party;
 use holdfast_checkpoint::listing::Listing;
-use holdfast_checkpoint::listing::path::{Cursor, at, open_directory};
+use holdfast_checkpoint::listing::path::{Cursor, at, compare, open_directory};
 use holdfast_checkpoint::snapshot::capture::Tree;
-use holdfast_checkpoint::snapshot::{Content, Row, components};
+use holdfast_checkpoint::snapshot::{Content, Row};
 use holdfast_executor::supervisor::setup::LAYER_DIR;
 use holdfast_proto::id::TenantId;
 use rustix::fs::{self, AtFlags};
@@ -20,15 +20,24 @@ use super::owners::Owners;
 const DEFAULT_ACL: &[u8] = b"system.posix_acl_default";
 
 fn position(rows: &[Row], path: &[u8]) -> Option<usize> {
-    rows.binary_search_by(|row| components(&row.path).cmp(components(path)))
-        .ok()
+    rows.binary_search_by(|row| compare(&row.path, path)).ok()
+}
+
+/// Lists a directory while its index loads. A takeover waits for both.
+fn recall(root: &File, directory: &Path, tenant: &TenantId) -> io::Result<Tree> {
+    std::thread::scope(|scope| {
+        let index = std::thread::Builder::new().spawn_scoped(scope, || index::load(directory))?;
+        let listing = Listing::of(root, &TOPS, &Party::Tenant(tenant.clone()))?;
+        let index = index.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
+        Ok(Tree::recall(listing, index))
+    })
 }
 
 /// Deletes the entries that differ from `rows`, and returns for each row whether it is there. The restore must still apply the
 /// directories' metadata.
 pub(super) fn prune(directory: &Path, tenant: &TenantId, owners: Owners, rows: &[Row]) -> io::Result<Vec<bool>> {
     let root = File::open(directory)?;
-    let listing = Listing::of(&root, &TOPS, &Party::Tenant(tenant.clone()))?;
+    let tree = recall(&root, directory, tenant)?;
     let source = WorkingCopy::new(directory, owners, None);
     let (mut kept, mut stale, mut cursor) = (
         vec![false; rows.len()],
@@ -40,7 +49,11 @@ pub(super) fn prune(directory: &Path, tenant: &TenantId, owners: Owners, rows: &
         .for_each(|at| kept[at] = true);
     // The last stale directory that is in no other, with a slash.
     let mut stale_parent = vec![b'/'];
-    for found in Tree::recall(listing, index::load(directory)).into_rows(&source) {
+    // Both lists are sorted.
+    let mut next = 0;
+    for found in tree.into_rows(&source) {
+        let is_earlier = |row: &&Row| compare(&row.path, &found.path).is_lt();
+        next += rows[next..].iter().take_while(is_earlier).count();
         let is_same = |row: &Row| match (&row.content, &found.content) {
             (Content::Directory, Content::Directory) => Tree::is_recalled(&found) && row.attributes == found.attributes,
             (Content::HardLink(original), _) => {
@@ -49,7 +62,11 @@ pub(super) fn prune(directory: &Path, tenant: &TenantId, owners: Owners, rows: &
             _ => *row == found,
         };
         let is_orphan = found.path.starts_with(&stale_parent);
-        match position(rows, &found.path).filter(|at| !is_orphan && is_same(&rows[*at])) {
+        match (rows
+            .get(next)
+            .filter(|row| row.path == found.path && !is_orphan && is_same(row)))
+        .map(|_| next)
+        {
             Some(position) => {
                 kept[position] = true;
                 // New entries would inherit it.
