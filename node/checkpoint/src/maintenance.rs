@@ -179,8 +179,8 @@ impl Maintenance {
         }
         let mut retained = upkeep::retained(context, tenant).map_err(Error::at(&context.runs))?;
         if !retained.is_subset(&live) {
-            // Removing a placeholder changes no root, so release an empty pin to force another collection.
-            drop(store.pin());
+            // Removing a placeholder changes no root.
+            store.collect_again();
             live.append(&mut retained);
         }
         lock(&self.marked).insert(tenant.clone(), marked);

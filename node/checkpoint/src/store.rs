@@ -291,8 +291,15 @@ impl Store {
             index.chunks.retain(|_, (pack, _)| !gone.contains(pack));
             index.recount();
         }
-        let released = index.pins.extract_if(.., |pin| Arc::strong_count(pin) == 1).count();
+        let released = index.pins.extract_if(.., |pin| Arc::strong_count(pin) == 1);
+        // Each save of an unchanged volume leaves an empty one.
+        let released = released.filter(|pin| !lock(pin).is_empty()).count();
         Ok(std::mem::take(&mut index.dirty) || released > 0 || !gone.is_empty())
+    }
+
+    /// Makes the next collection run, even if nothing changes.
+    pub(crate) fn collect_again(&self) {
+        lock(&self.index).dirty = true;
     }
 
     /// Deletes chunks that are neither live nor pinned, and rewrites packs that are more than half garbage.
