@@ -100,8 +100,13 @@ fn share_of(state: &State, context: &JobContext, run: RunKey) -> Option<u64> {
 
 /// Measures the running workloads and, `with_exited`, the exited ones of leases that are still on this node.
 fn measure(context: &JobContext, disk: Disk, with_exited: bool) -> Tenants {
+    measure_as(context, disk, with_exited, false)
+}
+
+/// A measurement `is_routine` if only its time has come.
+fn measure_as(context: &JobContext, disk: Disk, with_exited: bool, is_routine: bool) -> Tenants {
     let (state, mut tenants, mut shared) = ((context.state)(), Tenants::new(), Vec::new());
-    let mut counted = BTreeSet::new();
+    let mut counted = BTreeSet::<PathBuf>::new();
     for run in context.runs_on_disk() {
         let directory = context.directory(run);
         let counts =
@@ -111,7 +116,7 @@ fn measure(context: &JobContext, disk: Disk, with_exited: bool) -> Tenants {
         };
         let tenant = &lease.requested.tenant;
         let usage = tenants.entry(tenant.clone()).or_default();
-        let mounted = volumes::measure(context, disk, run, |volume| counted.insert(volume.to_owned()));
+        let mounted = volumes::measure(context, disk, run, is_routine, |path| counted.insert(path.into()));
         usage
             .runs
             .insert(run, disk.usage(&directory) + unlinked(&directory) + mounted.bytes);
@@ -359,13 +364,11 @@ impl Meter {
         self.critical_since_ms
             .take_if(|_| disk.free >= disk.hard_threshold() / 4);
         let is_known = |run: &RunKey| self.baseline.keys().any(|known| known.lease == run.lease);
-        if disk.free > self.safe_above
-            && now_ms < self.next_ms
-            && !any_unmeasured(context, is_known, &self.volume_bytes)
-        {
+        let is_routine = disk.free > self.safe_above && !any_unmeasured(context, is_known, &self.volume_bytes);
+        if is_routine && now_ms < self.next_ms {
             return;
         }
-        let (limit, tenants) = (disk.limit(context), measure(context, disk, false));
+        let (limit, tenants) = (disk.limit(context), measure_as(context, disk, false, is_routine));
         let headroom = enforce_limits(context, &tenants, limit).min(self.reserve_snapshots(context, disk, &tenants));
         if disk.free < disk.hard_threshold() / 4 {
             self.critical_since_ms.get_or_insert(now_ms);

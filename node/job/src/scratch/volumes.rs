@@ -25,6 +25,30 @@ const STANDBY_MS: u64 = 3 * 86_400_000;
 /// How much of each working copy the chunk store has.
 static STORED: Mutex<BTreeMap<PathBuf, u64>> = Mutex::new(BTreeMap::new());
 
+/// Each working copy's usage at its last measurement, and whether a capture has found it unchanged since.
+static MEASURED: Mutex<BTreeMap<PathBuf, (Option<u64>, bool)>> = Mutex::new(BTreeMap::new());
+
+/// Records whether a working copy has changed between its last two captures.
+pub(crate) fn set_unchanged(directory: &Path, is_unchanged: bool) {
+    let mut measured = lock(&MEASURED);
+    match measured.get_mut(directory) {
+        Some((_, is_confirmed)) if is_unchanged => *is_confirmed = true,
+        _ => drop(measured.remove(directory)),
+    }
+}
+
+/// Measures a working copy. A routine measurement relies on a capture that has just listed it.
+fn working_usage(disk: Disk, directory: &Path, is_routine: bool) -> u64 {
+    let known = lock(&MEASURED).insert(directory.to_owned(), (None, false));
+    let known = known.and_then(|(bytes, is_confirmed)| bytes.filter(|_| is_confirmed && is_routine));
+    let bytes = known.unwrap_or_else(|| disk.usage(directory));
+    // The entry is gone if a capture has found changes meanwhile.
+    if let Some(entry) = lock(&MEASURED).get_mut(directory) {
+        *entry = (Some(bytes), false);
+    }
+    bytes
+}
+
 pub(crate) fn set_stored(directory: &Path, bytes: u64) {
     lock(&STORED).insert(directory.to_owned(), bytes);
     storage::invalidate_size(directory);
@@ -95,6 +119,7 @@ pub(super) fn measure(
     context: &JobContext,
     disk: Disk,
     run: RunKey,
+    is_routine: bool,
     mut is_first: impl FnMut(&Path) -> bool,
 ) -> MountUsage {
     let (links, mut mounted) = (
@@ -110,7 +135,7 @@ pub(super) fn measure(
         let bytes = if directory.extension().is_some() {
             storage::size_of(context, &directory)
         } else {
-            disk.usage(&directory)
+            working_usage(disk, &directory, is_routine)
         };
         mounted.bytes += bytes;
         // Without a replica here, the store may have collected what the last capture added.
@@ -144,6 +169,7 @@ pub(super) fn discard_saved(context: &JobContext, path: &Path) -> bool {
     exclusive.is_some_and(|_held| {
         discard(context, path);
         lock(&STORED).remove(path);
+        lock(&MEASURED).remove(path);
         true
     })
 }

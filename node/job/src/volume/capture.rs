@@ -24,7 +24,7 @@ use super::owners::Owners;
 use super::{TOP_DIRS, index, into_io};
 use crate::bucket::summary;
 use crate::lock;
-use crate::scratch::volumes::set_stored;
+use crate::scratch::volumes::{set_stored, set_unchanged};
 use crate::tree::Dir;
 
 /// The list of the files that were read early.
@@ -138,7 +138,9 @@ pub(super) fn run(request: &Capture, run: &Path, source: &WorkingCopy<'_>, write
     }
     let early = update_early(directory, run, &listing);
     let is_head = |head| index::has_summary(directory, &index::summary(index::fingerprint(&listing, &early), head));
-    if request.head.is_some_and(is_head) {
+    let is_unchanged = request.head.is_some_and(is_head);
+    set_unchanged(directory, is_unchanged);
+    if is_unchanged {
         set_stored(directory, listing.disk_bytes());
         return Ok(Captured::default());
     }
