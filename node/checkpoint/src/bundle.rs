@@ -33,6 +33,9 @@ const READ_AHEAD: usize = 4;
 /// Longest wait for a holder that is unreachable but not lost.
 const HOLDER_WAIT_MS: u64 = 10_000;
 
+/// The buffer for a file grows from this size to that of a chunk.
+const FIRST_READ_BYTES: usize = 8 << 10;
+
 /// Adds file contents to a tenant's store. All calls block.
 pub struct Writer {
     pub(crate) context: Arc<Context>,
@@ -68,15 +71,23 @@ impl Writer {
 
     /// Stores everything that `reader` has, and returns its chunks.
     pub fn add(&mut self, mut reader: impl Read) -> Result<Vec<Chunk>> {
-        let (mut chunks, mut data) = (Vec::new(), Vec::new());
+        // `read_to_end` would clear the buffer for each chunk, which takes as long as hashing it.
+        let (mut chunks, mut buffer, mut filled) = (Vec::new(), vec![0; FIRST_READ_BYTES], 0);
         loop {
-            data.clear();
-            let read = (&mut reader).take(CHUNK_BYTES as u64).read_to_end(&mut data);
-            if read.map_err(Error::Read)? == 0 {
+            let count = match reader.read(&mut buffer[filled..]) {
+                Err(error) if error.kind() == std::io::ErrorKind::Interrupted => continue,
+                count => count.map_err(Error::Read)?,
+            };
+            filled += count;
+            if filled == CHUNK_BYTES || (count == 0 && filled > 0) {
+                chunks.push(self.add_chunk(&buffer[..std::mem::take(&mut filled)])?);
+            }
+            if count == 0 {
                 return Ok(chunks);
             }
-            chunks.push(chunk_of(&data));
-            self.put(chunks[chunks.len() - 1], &data)?;
+            if filled == buffer.len() {
+                buffer.resize((2 * filled).min(CHUNK_BYTES), 0);
+            }
         }
     }
 
