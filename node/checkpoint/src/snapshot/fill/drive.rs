@@ -236,6 +236,7 @@ impl Fill {
     }
 
     fn write(&self, pieces: &[Piece], mut data: &[u8]) -> io::Result<()> {
+        let mut written_files = Vec::new();
         for pieces in pieces.chunk_by(|a, b| a.0 == b.0) {
             let position = pieces[0].0;
             let content = &self.placeholders[position as usize].content;
@@ -254,11 +255,14 @@ impl Fill {
             let written = parts.into_iter().try_for_each(write);
             set_modified(&file, before.stamp.modified).and(written)?;
             let after = Stat::from(fs::fstat(&file)?);
-            // A program cannot be executed while it is open for writing.
-            drop(file);
-            let mut status = lock(&self.status);
+            let stamp = (content.bytes_in(&after) == content.bytes).then_some(after.stamp);
+            written_files.push((position, pieces, stamp));
+        }
+        // A process that waits for one file will look at its neighbours next, whose times are wrong while they are written.
+        let mut status = lock(&self.status);
+        for (position, pieces, stamp) in written_files {
             if status.queue.is_completed_by(pieces) {
-                status.stamps[position as usize] = (content.bytes_in(&after) == content.bytes).then_some(after.stamp);
+                status.stamps[position as usize] = stamp;
                 self.advance_in(&mut status, position, Stage::Written)?;
             }
             pieces.iter().for_each(|piece| status.queue.finish(*piece));
