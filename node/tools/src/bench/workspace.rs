@@ -61,9 +61,21 @@ pub(super) async fn measure(program: &Path, flags: &WorkspaceFlags) -> Result<Va
         .await
         .map_err(|error| BenchError::Void(chain(&*error)))?;
     let mut summary = json!({ "mib": flags.mib, "files": flags.files, "runs": flags.runs });
+    let mut medians = BTreeMap::new();
     for (name, mut values) in bench.samples {
         values.sort_by(f64::total_cmp);
-        summary[name] = ((values[values.len() / 2] * 100.0).round() / 100.0).into();
+        medians.insert(name, values[values.len() / 2]);
+    }
+    let ratios = [
+        ("ratio_rsync", "start_cold_s"),
+        ("ratio_rsync_replica", "start_replica_s"),
+    ];
+    for (name, value) in ratios
+        .map(|(ratio, start)| (ratio, medians["rsync_s"] / medians[start]))
+        .into_iter()
+        .chain(medians)
+    {
+        summary[name] = ((value * 100.0).round() / 100.0).into();
     }
     Ok(summary)
 }
@@ -94,10 +106,16 @@ impl Bench {
             self.cpu_percent(0, flags.idle_seconds).await,
         );
         create_files(&tree, flags)?;
+        // First, because the cluster's copies will need the disk space.
+        for _ in 0..flags.runs {
+            let seconds = data::rsync(&tree, &["-a"]).await?;
+            self.record("rsync_s", seconds);
+        }
         let mut create = vec!["workspace", "create", "dev", "1xany", "--yes", "--zone=a"];
         create.extend(flags.image.iter().flat_map(|image| ["--image", image]));
         self.cli(&create).await?;
         self.cli(&["cp", &tree.to_string_lossy(), "dev:"]).await?;
+        std::fs::remove_dir_all(tree)?;
         self.cli(&["workspace", "stop", "dev"]).await?;
         for _ in 0..flags.runs {
             self.time("start_warm_s", &["start", "dev", "--yes", "--zone=a"])
@@ -113,9 +131,6 @@ impl Bench {
             .await?;
             self.time("stop_s", &["stop", "dev"]).await?;
         }
-        for _ in 0..flags.runs {
-            self.start_elsewhere(&tree, flags.files).await?;
-        }
         self.await_standby().await;
         // A start does not repeat --zone, and only the node in zone a is sampled.
         self.cli(&["workspace", "start", "dev", "--yes", "--zone=a"]).await?;
@@ -126,44 +141,33 @@ impl Bench {
             "idle_cpu_percent",
             self.cpu_percent(0, flags.idle_seconds).await - baseline_cpu,
         );
-        Ok(())
+        self.cli(&["workspace", "stop", "dev"]).await?;
+        self.start_elsewhere(flags).await
     }
 
-    /// Starts a fork on the node with the second replica and on the node with none.
-    async fn start_elsewhere(&mut self, tree: &Path, files: u64) -> Result<()> {
-        self.await_standby().await;
-        let (rsync_s, shown) = (
-            data::rsync(tree, &["-a"]).await?,
-            self.cluster.json(&["workspace", "show", "dev"]).await?,
-        );
-        self.record("rsync_s", rsync_s);
-        for zone in ["b", "c"] {
-            let (seconds, ratio, local) = match shown["snapshot"]["zones"]
-                .as_array()
-                .ok_or("no snapshot")?
-                .contains(&zone.into())
-            {
-                true => ("start_replica_s", "ratio_rsync_replica", "local_replica_s"),
-                false => ("start_cold_s", "ratio_rsync", "local_cold_s"),
-            };
+    /// Moves the workspace between the nodes that have its replicas, and then starts forks on the node that has none.
+    async fn start_elsewhere(&mut self, flags: &WorkspaceFlags) -> Result<()> {
+        let shown = self.cluster.json(&["workspace", "show", "dev"]).await?;
+        let zones = shown["snapshot"]["zones"].as_array().ok_or("no snapshot")?;
+        let (replica, cold) = if zones.contains(&"b".into()) {
+            ("b", "c")
+        } else {
+            ("c", "b")
+        };
+        let check = format!("test $(find tree -type f | wc -l) = {}", flags.files);
+        for zone in [replica, "a"].into_iter().cycle().take(flags.runs as usize) {
+            self.await_standby().await;
+            self.start_in(zone, "dev", ("start_replica_s", "local_replica_s"))
+                .await?;
+            self.cli(&["exec", "dev", "--", "sh", "-c", &check]).await?;
+            self.cli(&["workspace", "stop", "dev"]).await?;
+        }
+        for _ in 0..flags.runs {
             self.await_standby().await;
             self.time("fork_s", &["fork", "dev", "copy"]).await?;
-            let start_s = self.time(seconds, &["start", "copy", "--yes", "--zone", zone]).await?;
-            self.record(ratio, rsync_s / start_s);
-            let started_us = OsClock.boot_us();
-            while self.cluster.json(&["workspace", "show", "copy"]).await?["files_local"] != true {
-                tokio::time::sleep(POLL).await;
-            }
-            self.record(local, start_s + seconds_since(started_us));
-            self.cli(&[
-                "exec",
-                "copy",
-                "--",
-                "sh",
-                "-c",
-                &format!("test $(find tree -type f | wc -l) = {files} && rm -r tree"),
-            ])
-            .await?;
+            self.start_in(cold, "copy", ("start_cold_s", "local_cold_s")).await?;
+            self.cli(&["exec", "copy", "--", "sh", "-c", &format!("{check} && rm -r tree")])
+                .await?;
             self.cli(&["workspace", "stop", "copy"]).await?;
             self.cli(&["workspace", "delete", "copy", "--yes"]).await?;
             // The next cold start must find no chunks, which the node collects within seconds.
@@ -172,11 +176,25 @@ impl Bench {
         Ok(())
     }
 
-    /// Waits until the nodes are idle: the replica's node unpacks a snapshot in the background, on the same cores.
+    /// Records the time until a workspace runs, and until all its files are local.
+    async fn start_in(&mut self, zone: &str, name: &str, (start, local): (&'static str, &'static str)) -> Result<()> {
+        let start_s = self.time(start, &["start", name, "--yes", "--zone", zone]).await?;
+        let started_us = OsClock.boot_us();
+        while self.cluster.json(&["workspace", "show", name]).await?["files_local"] != true {
+            tokio::time::sleep(POLL).await;
+        }
+        self.record(local, start_s + seconds_since(started_us));
+        Ok(())
+    }
+
+    /// Waits until the nodes are idle: the replica's node unpacks a snapshot, and others delete one, on the same cores.
     async fn await_standby(&self) {
         for _ in 0..IDLE_CHECKS_MAX {
             let nodes = (0..self.cluster.nodes().len()).map(|node| self.cpu_percent(node, IDLE_SECONDS));
-            if join_all(nodes).await.iter().all(|percent| *percent < IDLE_PERCENT) {
+            let trash = self.cluster.nodes().iter().map(|node| node.data.join("executor/trash"));
+            // The time of `rm` counts only once it has ended.
+            let is_deleting = trash.flat_map(|trash| trash.read_dir()).flatten().next().is_some();
+            if join_all(nodes).await.iter().all(|percent| *percent < IDLE_PERCENT) && !is_deleting {
                 return;
             }
         }
