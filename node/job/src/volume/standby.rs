@@ -38,6 +38,8 @@ const CHECK_EVERY: Duration = Duration::from_secs(2);
 /// While a volume is written, its updates take a tenth of the time, or else are this far apart.
 const REST_PER_UPDATE: u64 = 10;
 const REST_MS_MAX: u64 = 10 * 60_000;
+/// An update fails at once while the node's earlier working copy still takes the space.
+const FAILED_REST_MS_MIN: u64 = 10_000;
 /// A start and its fill read from this node's disk. A new copy waits for as long as they should take.
 const START_MS: u64 = 15_000;
 const FILL_BYTES_PER_MS: u64 = 100_000;
@@ -122,14 +124,12 @@ pub(crate) fn keep(context: &Weak<JobContext>) {
             .find(is_due);
         if let Some(volume) = next {
             let updated = update(&context, volume);
-            let rest_ms = match &updated {
-                Ok(()) => REST_MS_MAX.min(REST_PER_UPDATE * (context.clock.boot_ms() - now_ms)),
-                Err(error) => {
-                    tracing::debug!(volume = %volume.name, %error, "no standby copy");
-                    scratch::discard(&context, &standby_directory(&context, volume.id()));
-                    REST_MS_MAX
-                }
-            };
+            let mut rest_ms = REST_MS_MAX.min(REST_PER_UPDATE * (context.clock.boot_ms() - now_ms));
+            if let Err(error) = &updated {
+                tracing::debug!(volume = %volume.name, %error, "no standby copy");
+                scratch::discard(&context, &standby_directory(&context, volume.id()));
+                rest_ms = rest_ms.max(FAILED_REST_MS_MIN);
+            }
             due_ms.insert(volume.id(), (context.clock.boot_ms() + rest_ms, updated.is_err()));
         }
         drop((state, context));

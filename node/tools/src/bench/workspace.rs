@@ -22,8 +22,8 @@ const FILES_PER_DIRECTORY: u64 = 20;
 const POLL: Duration = Duration::from_millis(200);
 /// The nodes count as idle below this share of a core, for longer than they take to notice a snapshot.
 const IDLE_PERCENT: f64 = 10.0;
-const IDLE_SECONDS: u64 = 3;
-const IDLE_CHECKS_MAX: u32 = 200;
+const IDLE_SECONDS: u64 = 12;
+const IDLE_CHECKS_MAX: u32 = 50;
 
 #[derive(Debug, Clone, clap::Args)]
 pub(super) struct WorkspaceFlags {
