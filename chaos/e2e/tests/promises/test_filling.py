@@ -36,12 +36,19 @@ class Scenario(Filling):
             self.do(*self.operations(kinds, syncs=0.5))
             self.do(*self.operations([self.rng.choice([*READS, *WRITES])], large=1, syncs=0.5))
 
+    def start_cold(self):
+        """A node that has run it before may still have its data. A new node has none."""
+        self.start_on()
+        if not self.left_bytes():
+            self.site.warm.add(self.node.name)
+            self.start_on(self.site.add())
+        assert self.left_bytes(), "the start has waited for all data"
+
     def prepare(self):
         """Does some work, and leaves much to fetch."""
         for _ in range(3):
             if self.node != self.slow or self.left_bytes() < RESERVE_MIB * MIB:
-                self.start_on()
-                assert self.left_bytes(), "the start has waited for all data"
+                self.start_cold()
             self.work()
             if self.left_bytes() >= RESERVE_MIB * MIB // 2:
                 return
@@ -185,7 +192,7 @@ def node_loss(it):
 def check_complete(it):
     """Status: once the view has `files_local`, its node needs no other."""
     if it.node != it.slow or not it.left_bytes():
-        it.start_on()
+        it.start_cold()
     it.strike("the end of the fill")
     it.throttle(UNLIMITED)
     wait(lambda: it.view().get("files_local"), "the end of the fill")
