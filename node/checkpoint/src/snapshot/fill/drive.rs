@@ -258,7 +258,7 @@ impl Fill {
             let stamp = (content.bytes_in(&after) == content.bytes).then_some(after.stamp);
             written_files.push((position, pieces, stamp));
         }
-        // A process that waits for one file will look at its neighbours next, whose times are wrong while they are written.
+        // A process that waits for one file looks at its neighbours next, whose times are wrong during their writes.
         let mut status = lock(&self.status);
         for (position, pieces, stamp) in written_files {
             if status.queue.is_completed_by(pieces) {
