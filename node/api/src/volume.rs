@@ -15,6 +15,7 @@ use holdfast_proto::id::{LeaseId, Name, NodeId, RequestId, TenantId};
 use holdfast_proto::image::Image;
 use holdfast_proto::job::Output;
 use holdfast_proto::lease::{LeaseKind, Spread};
+use holdfast_proto::node::NodeStatus;
 use holdfast_proto::rejection::Rejection;
 use holdfast_proto::tenant::Role;
 use holdfast_proto::time::{Span, Timestamp};
@@ -33,6 +34,8 @@ use crate::read::fresh;
 
 /// How long one request waits for a snapshot. Clients try another node after four seconds.
 const SNAPSHOT_WAIT: Duration = Duration::from_millis(2_500);
+/// How long a save may take to succeed once a replica's node is back.
+const RECOVERY_MS: u64 = 60_000;
 
 /// The content of [`Volume::request`].
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -198,6 +201,18 @@ pub(crate) fn unsaved(state: &State, volume: VolumeRef<'_>, now: Timestamp) -> O
     ))
 }
 
+/// Whether a replica's node has just come back, whose absence may be why the last save failed.
+fn is_recovering(state: &State, volume: VolumeRef<'_>, now: Timestamp) -> bool {
+    let holders = volume.head().into_iter().flat_map(|head| &head.holders);
+    let mut nodes = holders.filter_map(|id| state.nodes.get(id));
+    state.unsaved_node(volume).is_some()
+        && nodes.any(|node| {
+            node.status == NodeStatus::Ready
+                && node.since > volume.status.saved
+                && now.since(node.since).0 < RECOVERY_MS
+        })
+}
+
 /// Returns a state in which a volume's current snapshot has everything that was written before the request was first sent.
 pub(crate) async fn sync(
     api: &Api,
@@ -239,9 +254,10 @@ pub(crate) async fn sync(
             return Ok(state);
         }
         // Report an earlier save failure only at the deadline, because the requested snapshot may still succeed.
+        let cause = || unsaved(&state, volume, now).filter(|_| !is_recovering(&state, volume, now));
         tokio::select! {
             () = committed.advanced(state.applied.index) => {}
-            () = &mut deadline => return Err(match unsaved(&state, volume, now) {
+            () = &mut deadline => return Err(match cause() {
                 Some(reason) => failed(&reason),
                 None => Failure::new(StatusCode::SERVICE_UNAVAILABLE, SNAPSHOT_PENDING, format!("waiting for a snapshot of {name}")),
             }),
