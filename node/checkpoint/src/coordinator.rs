@@ -251,7 +251,8 @@ impl Coordinator {
     async fn cut(&mut self, round: Round, plan: &mut Plan) -> Result<bool> {
         let (member, mut is_complete) = (self.member.clone(), true);
         self.cut.0 = Timestamp(member.context.clock.wall_ms());
-        let request = |rank| MemberRequest::Cut(round, plan.unfinished.remove(&rank).unwrap_or_default());
+        let has_save = plan.has_state;
+        let request = |rank| MemberRequest::Cut(round, plan.unfinished.remove(&rank).unwrap_or_default(), has_save);
         let cuts = (0..).zip((0..member.nodes.len() as u32).map(request));
         let replies = join_all(cuts.map(|(rank, request)| member.call(rank, request))).await;
         self.digests.fill(None);

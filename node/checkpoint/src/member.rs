@@ -187,9 +187,9 @@ impl Member {
                 let _thread = self.context.scans.wait(&Party::Tenant(self.tenant.clone()), 1).await;
                 runtime.blocking(move || this.scan(known)).await
             }
-            MemberRequest::Cut(round, unfinished) => {
+            MemberRequest::Cut(round, unfinished, has_save) => {
                 let _thread = self.context.cuts.wait(&Party::Tenant(self.tenant.clone()), 1).await;
-                runtime.blocking(move || this.cut(round, unfinished)).await
+                runtime.blocking(move || this.cut(round, unfinished, has_save)).await
             }
             MemberRequest::Capture(round, entries) => {
                 let captured = Box::pin(self.capture(round, entries)).await;

@@ -54,6 +54,8 @@ pub(crate) struct Plan {
     /// When the job wrote its newest save, if that is not in the last checkpoint.
     pub(crate) saved: Option<Timestamp>,
     pub(crate) source: Option<SaveSource>,
+    /// That save has weights or a marker.
+    pub(crate) has_state: bool,
     pub(crate) files: Files,
     /// Possibly incomplete directories, which are set aside: restored under `.incomplete/` and not resumed from.
     pub(crate) incomplete: Vec<String>,
@@ -218,6 +220,7 @@ impl Planner {
             Plan {
                 name: name.to_owned(),
                 step,
+                has_state: save.as_ref().is_some_and(|save| save.weight == Weight::State),
                 saved: save
                     .filter(|save| !save.is_addition(&contents))
                     .and_then(|save| self.dates.of(save.files.iter())),

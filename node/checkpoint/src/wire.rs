@@ -86,9 +86,9 @@ pub enum MemberRequest {
     Flush(u32),
     /// Has the workload ended?
     Status,
-    /// List the directory at one moment, and store what may change before the capture, except for these files. From
-    /// cluster version 25.
-    Cut(Round, Vec<String>),
+    /// List the directory at one moment, and store what may change before the capture, except for these files. True if
+    /// the job has a new save. From cluster version 25.
+    Cut(Round, Vec<String>, bool),
 }
 
 /// A member's stored and replicated files.

@@ -203,6 +203,35 @@ def test_a_job_that_appends_is_never_frozen(cluster):
     wait(lambda: read(freezes), "the job to report its stop", 10)
 
 
+# Updates a large file in place, which a checkpoint must pause, and records its longest pause.
+BESIDE_A_MAP = """
+import mmap, os, pathlib, random, sys, time
+records, longest = pathlib.Path(sys.argv[1]), 0
+with open("out/map", "w+b") as file:
+    file.write(os.urandom(200 << 20))
+    mapped = mmap.mmap(file.fileno(), 0)
+while True:
+    last = time.monotonic()
+    mapped[random.randrange(len(mapped))] ^= 1
+    time.sleep(0.005)
+    if time.monotonic() - last > longest:
+        (records / "pause").write_text(str(longest := time.monotonic() - last))
+    for order in records.glob("*.pt"):
+        pathlib.Path("out", order.name).write_bytes(os.urandom(1000))
+        order.unlink()
+"""
+
+
+def test_a_save_does_not_wait_as_long_after_a_pause_as_other_changes(cluster):
+    lease = cluster.lease(["/usr/bin/python3", "-c", BESIDE_A_MAP, cluster.root], "--checkpoint-dir=out")
+    captured = []
+    for step in (1, 2):
+        (cluster.root / f"step_{step}.pt").touch()
+        captured.append(await_snapshot(cluster, lease, time.time(), LARGE_TIMEOUT))
+    # Other changes wait for 100 times the pause, and a save for 20 times.
+    assert captured[1] - captured[0] < 40 * float(read(cluster.root / "pause")) + 10
+
+
 # Nothing is synced, so a power cut keeps the renames and deletions, and loses the data that they rely on.
 UNSYNCED = """
 cd out; git init -q; git config user.name test; git config user.email test@example.com

@@ -41,6 +41,8 @@ pub(super) struct Cuts {
     index: Index,
     /// No cut is taken before this time on the boot clock, unless the workload has ended.
     due_ms: u64,
+    /// The same for a cut that has a new save, which is worth a larger share of the job's time.
+    save_due_ms: u64,
 }
 
 struct Directory<'a> {
@@ -150,10 +152,11 @@ impl Stored<'_> {
 
 impl Member {
     /// Blocks.
-    pub(super) fn cut(self: &Arc<Self>, round: Round, unfinished: Vec<String>) -> Result<Reply> {
+    pub(super) fn cut(self: &Arc<Self>, round: Round, unfinished: Vec<String>, has_save: bool) -> Result<Reply> {
         let (context, mut cuts) = (&self.context, lock(&self.cuts));
         let began_ms = context.clock.boot_ms();
-        if began_ms < cuts.due_ms && self.end().is_none() {
+        let due_ms = if has_save { cuts.save_due_ms } else { cuts.due_ms };
+        if began_ms < due_ms && self.end().is_none() {
             return Ok(Reply::Done);
         }
         let (listing, store) = (self.list()?, context.open_store(&self.tenant)?);
@@ -208,14 +211,19 @@ impl Member {
         }
         let now_ms = context.clock.boot_ms();
         let read_ms = if taken.open.is_empty() { 0 } else { now_ms - began_ms };
-        cuts.due_ms = now_ms + taken.rest_ms.max((read_ms * REST_PER_READ).min(READ_REST_MS_MAX));
+        let torn_ms = if taken.torn.is_empty() { 0 } else { TORN_REST_MS };
+        let after = |rest_ms: u64| {
+            now_ms
+                + (read_ms * REST_PER_READ)
+                    .min(READ_REST_MS_MAX)
+                    .max(rest_ms)
+                    .max(torn_ms)
+        };
+        (cuts.due_ms, cuts.save_due_ms) = (after(taken.rest_ms), after(taken.rest_ms_min));
         let result = match taken.torn.first() {
-            Some(path) => {
-                cuts.due_ms = cuts.due_ms.max(now_ms + TORN_REST_MS);
-                Err(Error::Read(io::Error::other(format!(
-                    "{path} keeps changing, and no pause could cover it"
-                ))))
-            }
+            Some(path) => Err(Error::Read(io::Error::other(format!(
+                "{path} keeps changing, and no pause could cover it"
+            )))),
             None => self.adopt_cut(&source, &mut taken, listing.end, began_ms),
         };
         cuts.index = taken.tree.into_index();

@@ -82,6 +82,8 @@ pub struct Taken {
     pub is_settled: bool,
     /// How long the workload should run before it is captured again.
     pub rest_ms: u64,
+    /// How long it must, if the next capture is urgent.
+    pub(crate) rest_ms_min: u64,
     /// The inodes of the files that were open for writing or growing when they were read.
     pub(crate) open: HashSet<u64>,
 }
@@ -164,6 +166,7 @@ pub fn run<S: Source>(
         is_settled: !pass.is_unsettled && pass.torn.is_empty(),
         torn: pass.torn,
         rest_ms: (paused_ms * REST_PER_PAUSE).min(REST_MS.max(paused_ms * REST_PER_PAUSE_MIN)),
+        rest_ms_min: paused_ms * REST_PER_PAUSE_MIN,
         open: pass.open,
     })
 }
