@@ -7,7 +7,7 @@ use std::ffi::OsString;
 use std::fs::{self, File, OpenOptions};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream};
-use std::os::fd::AsRawFd;
+use std::os::fd::{AsFd, AsRawFd};
 use std::os::unix::fs::{FileTypeExt, OpenOptionsExt};
 use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::path::{Path, PathBuf};
@@ -15,6 +15,7 @@ use std::process::{Command, ExitCode};
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use nix::poll::{PollFd, PollFlags, poll};
 use nix::sched::{CloneFlags, setns};
 use nix::sys::signal::{SigSet, Signal, killpg};
 use nix::unistd::Pid;
@@ -32,6 +33,7 @@ use crate::supervisor::{container, pause, process, rlimits};
 
 /// A loopback connection is immediate unless the server's backlog is full.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+const START_POLL_MS: u8 = 50;
 
 /// In a run's directory: the Unix sockets on which its templates listen in place of TCP ports, named by port. The
 /// workload can write there.
@@ -256,6 +258,22 @@ pub(crate) fn run(run_dir: &Path, terminal: bool, argv: &[OsString]) -> ExitCode
     }))
 }
 
+/// Waits until a container exists. It counts as started earlier if that takes long, as when its files are slow to arrive.
+fn await_container(run_dir: &Path, container: &Container, is_session: bool) -> io::Result<()> {
+    // An earlier release's bundle is elsewhere.
+    while !container.config[Container::EXTRAS].is_null()
+        && !host_path(run_dir, &Path::new(STAGE).join(container::PID_FILE))?.try_exists()?
+    {
+        // The daemon sends nothing to a session before its start, unless the client has gone.
+        let control = io::stdin();
+        let mut hang_up = Vec::from_iter(is_session.then(|| PollFd::new(control.as_fd(), PollFlags::POLLIN)));
+        if poll(&mut hang_up, START_POLL_MS) == Ok(1) {
+            return Err(io::ErrorKind::ConnectionAborted.into());
+        }
+    }
+    Ok(())
+}
+
 fn enter(run_dir: &Path, terminal: bool, argv: &[OsString]) -> io::Result<u8> {
     let identity = running(run_dir)?;
     let mut spec: Spec = record::read(run_dir, record::SPEC_FILE)?.ok_or(io::ErrorKind::InvalidData)?;
@@ -266,6 +284,7 @@ fn enter(run_dir: &Path, terminal: bool, argv: &[OsString]) -> io::Result<u8> {
         .join(format!("exec-{}.log", std::process::id()));
     let (command, join_files) = match &setup.container {
         Some(container) => {
+            await_container(run_dir, container, options.is_some())?;
             let mut runc = Command::new(&container.runc);
             runc.arg("--log")
                 .arg(&log)

@@ -112,6 +112,32 @@ def test_files_that_the_last_start_read_early_arrive_first(testbed):
     assert not it.findings
 
 
+def test_a_command_waits_for_a_container_that_waits_for_its_files(testbed):
+    it, _ = populate(testbed, "image", 60)
+    it.tenant.ok("exec", "dev", "--", "sh", "-c", "echo extra:x:1234:1234::/:/bin/sh >>/etc/passwd")
+    it.stop()
+    zone = f"--zone={testbed.zone(node := testbed.cold_node())}"
+    it.tenant.ok("run", "1xh100", "--for=5m", "--yes", "--no-upload", zone, "--image=image.tar", "--", "true")
+    it.throttle(60_000, node)
+    it.dev.do("start", zone)
+
+    def waiting():
+        return sum("--enter" in args and str(node.data) in " ".join(args) for _, args in processes().values())
+
+    cancelled, command = (
+        testbed.cluster.spawn("exec", "dev", "--", *argv, env=it.tenant.env)
+        for argv in (["touch", "/cancelled"], ["tail", "-1", "/etc/passwd"])
+    )
+    wait(lambda: not command.alive() or waiting() == 2, "the commands")
+    cancelled.process.kill()
+    wait(lambda: waiting() < 2, "the end of the cancelled command")
+    assert waits_in_open(node)
+    it.throttle(UNLIMITED)
+    wait(lambda: not command.alive(), "the other's end")
+    assert command.output().startswith("extra:")
+    assert "cancelled" not in it.tenant.ok("exec", "dev", "--", "ls", "/")
+
+
 @pytest.mark.parametrize("leaver", [0, 1])
 def test_a_reader_outlasts_another_that_shares_its_copy(testbed, leaver):
     it, _ = populate(testbed, "volume", 60)

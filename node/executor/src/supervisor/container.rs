@@ -30,7 +30,8 @@ use super::spec::Spec;
 use crate::cgroup::Group;
 use crate::image_setup::ImageSetup;
 
-const PID_FILE: &str = "pid";
+/// In the bundle, once the container runs.
+pub(crate) const PID_FILE: &str = "pid";
 /// Becomes [`PID_FILE`] once a container that was created separately has started.
 const CREATED_FILE: &str = "created";
 const LOG_FILE: &str = "runc.log";

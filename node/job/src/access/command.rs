@@ -110,10 +110,10 @@ pub(super) async fn run(
     };
     let (stdout, stderr, mut exit) = spawn(command, slot)?;
     let (_running, never_exits) = watch::channel(None);
-    let streams = helper
-        .socket
-        .async_io(Interest::READABLE, || Streams::receive(&helper.socket))
-        .await?;
+    let streams = tokio::select! {
+        streams = helper.socket.async_io(Interest::READABLE, || Streams::receive(&helper.socket)) => streams?,
+        () = output.closed() => return Ok(KILLED),
+    };
     let (mut stdin, mut master, mut pipes_end) = (None, None, exit.clone());
     if let Some(streams) = streams {
         master = size.map(|_| streams.input.try_clone()).transpose()?;
