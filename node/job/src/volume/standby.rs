@@ -16,6 +16,7 @@ use holdfast_checkpoint::listing::Listing;
 use holdfast_checkpoint::snapshot::capture::Tree;
 use holdfast_checkpoint::snapshot::fill::{self, Fill};
 use holdfast_checkpoint::snapshot::{Snapshot, cost_of};
+use holdfast_proto::checkpoint::Chunk;
 use holdfast_proto::id::{LeaseId, TenantId};
 use holdfast_proto::lease::LeaseStatus;
 use holdfast_storage::machine::State;
@@ -35,6 +36,8 @@ use crate::scratch::{self, Disk, storage};
 const SNAPSHOT_FILE: &str = "snapshot";
 const AGE_MAX: Duration = Duration::from_secs(7 * 86_400);
 const CHECK_EVERY: Duration = Duration::from_secs(2);
+/// A pass begins no further update after this long.
+const PASS_MS: u64 = 2_000;
 /// While a volume is written, its updates take a tenth of the time, or else are this far apart.
 const REST_PER_UPDATE: u64 = 10;
 const REST_MS_MAX: u64 = 10 * 60_000;
@@ -46,6 +49,9 @@ const FILL_BYTES_PER_MS: u64 = 100_000;
 
 /// Orders the start of an update and a takeover.
 static CLAIM: Mutex<()> = Mutex::new(());
+
+/// The unpacked size of each volume's current snapshot, so that the file list of one that does not fit is read only once.
+type Sizes = BTreeMap<(LeaseId, Chunk), u64>;
 
 /// Returns the root of the snapshot in a copy that may be reused.
 fn root_of(directory: &Path, owners: Owners) -> Option<String> {
@@ -92,7 +98,9 @@ fn may_be_filling(context: &JobContext, state: &State, volume: VolumeRef<'_>) ->
 fn is_restoring(context: &JobContext, state: &State) -> bool {
     let is_preparing = |id: &LeaseId| {
         let lease = state.leases.get(id).filter(|_| !state.mounts_of(*id).is_empty());
-        lease.is_some_and(|lease| matches!(lease.status, LeaseStatus::Placed | LeaseStatus::Starting))
+        // A longer start waits for something else, such as its image.
+        let recent = lease.filter(|lease| context.clock.wall_ms() < lease.since.0 + START_MS);
+        recent.is_some_and(|lease| matches!(lease.status, LeaseStatus::Placed | LeaseStatus::Starting))
     };
     let is_filling = |fill: &Arc<Fill>| fill.is_in_use() && fill.progress().is_some_and(|left| left.error.is_none());
     state.leases_on(context.node).iter().any(is_preparing) || fill::all().iter().any(is_filling)
@@ -100,10 +108,16 @@ fn is_restoring(context: &JobContext, state: &State) -> bool {
 
 /// Updates the copies. Ends with the node.
 pub(crate) fn keep(context: &Weak<JobContext>) {
-    let mut due_ms = BTreeMap::new();
+    let (mut due_ms, mut sizes) = (BTreeMap::new(), Sizes::new());
     while let Some(context) = context.upgrade() {
         let (state, now_ms) = ((context.state)(), context.clock.boot_ms());
         due_ms.retain(|_, (due_ms, _)| now_ms < *due_ms);
+        sizes.retain(|(id, root), _| {
+            state
+                .volume_by_id(*id)
+                .and_then(|volume| volume.head())
+                .is_some_and(|head| head.root == *root)
+        });
         let is_due = |volume: &VolumeRef<'_>| {
             let directory = standby_directory(&context, volume.id());
             let is_resting = due_ms
@@ -118,12 +132,16 @@ pub(crate) fn keep(context: &Weak<JobContext>) {
             })
         };
         let is_idle = rustix::process::geteuid().is_root() && !is_restoring(&context, &state);
-        let next = state
+        let own = state
             .volumes()
-            .filter(|volume| is_idle && is_standby_for(&context, &state, *volume))
-            .find(is_due);
-        if let Some(volume) = next {
-            let updated = update(&context, volume);
+            .filter(|volume| is_idle && is_standby_for(&context, &state, *volume));
+        // A pass goes on after a quick failure, so that volumes that do not fit hold back no other.
+        let is_state_recent = |_: &VolumeRef<'_>| context.clock.boot_ms() < now_ms + PASS_MS;
+        for volume in Vec::from_iter(own.filter(is_due))
+            .into_iter()
+            .take_while(is_state_recent)
+        {
+            let updated = update(&context, volume, &mut sizes);
             let mut rest_ms = REST_MS_MAX.min(REST_PER_UPDATE * (context.clock.boot_ms() - now_ms));
             if let Err(error) = &updated {
                 tracing::debug!(volume = %volume.name, %error, "no standby copy");
@@ -154,19 +172,18 @@ fn check_room(context: &JobContext, directory: &Path, bytes: u64) -> io::Result<
     }
 }
 
-fn update(context: &JobContext, volume: VolumeRef<'_>) -> io::Result<()> {
+fn update(context: &JobContext, volume: VolumeRef<'_>, sizes: &mut Sizes) -> io::Result<()> {
     let (tenant, directory) = (&volume.name.tenant, &standby_directory(context, volume.id()));
     let owners = Owners::of(context, tenant);
-    check_room(context, directory, volume.head().map_or(0, |head| head.bytes))?;
+    let head = volume.head().ok_or(io::ErrorKind::NotFound)?;
+    let bytes = sizes.entry((volume.id(), head.root)).or_insert(head.bytes);
+    check_room(context, directory, *bytes)?;
     let snapshot = context
         .runtime
         .block_on(context.volumes().read(volume.id(), volume, volume.status.head));
     let snapshot = snapshot.map_err(into_io)?.ok_or(io::ErrorKind::NotFound)?;
-    check_room(
-        context,
-        directory,
-        Disk::of(context).needed_for(cost_of(&snapshot.rows)),
-    )?;
+    *bytes = Disk::of(context).needed_for(cost_of(&snapshot.rows));
+    check_room(context, directory, *bytes)?;
     let is_reused = {
         let _claim = lock(&CLAIM);
         root_of(directory, owners).is_some() && fs::remove_file(directory.join(SNAPSHOT_FILE)).is_ok()
