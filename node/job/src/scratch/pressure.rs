@@ -368,6 +368,8 @@ impl Meter {
         if is_routine && now_ms < self.next_ms {
             return;
         }
+        // An earlier size must not renew much of the headroom.
+        let is_routine = is_routine && disk.free - self.safe_above > self.headroom / 8 * 7;
         let (limit, tenants) = (disk.limit(context), measure_as(context, disk, false, is_routine));
         let headroom = enforce_limits(context, &tenants, limit).min(self.reserve_snapshots(context, disk, &tenants));
         if disk.free < disk.hard_threshold() / 4 {
