@@ -448,7 +448,7 @@ async fn stop(target: &Target, detach: bool, client: &Client, console: &mut Cons
             );
         } else if view.state == VolumeState::Unsaved {
             console.note(&format!(
-                "To delete files, run `holdfast workspace start {} --no-gpu`. If other files fill the disk, ask an operator",
+                "If they do not fit on that node, run `holdfast workspace start {} --no-gpu` and delete some, or ask an operator",
                 target.words()
             ));
         }
