@@ -72,6 +72,15 @@ fn is_intact(context: &JobContext, directory: &Path) -> bool {
     is_complete(directory) && !context.engine.fill_of(directory).is_err_and(is_damaged)
 }
 
+/// Lets a restored directory outlast a reboot. It takes a descriptor, because the path may lead to a newer one by the end.
+fn make_durable(directory: &File) -> io::Result<()> {
+    rustix::fs::syncfs(directory)?;
+    match rustix::fs::unlinkat(directory, VOLATILE_FILE, rustix::fs::AtFlags::empty()) {
+        Ok(()) | Err(rustix::io::Errno::NOENT) => directory.sync_all(),
+        Err(errno) => Err(errno.into()),
+    }
+}
+
 impl Directories for Local {
     fn is_running(&self, run: RunKey) -> bool {
         self.0
@@ -99,11 +108,8 @@ impl Directories for Local {
 
     fn capture(&self, capture: &Capture, mut writer: Writer) -> Result<Captured, Error> {
         let run = || {
-            let volatile = capture.directory.join(VOLATILE_FILE);
-            if volatile.exists() {
-                let directory = File::open(&capture.directory)?;
-                rustix::fs::syncfs(&directory)?;
-                fs::remove_file(volatile).and_then(|()| directory.sync_all())?;
+            if capture.directory.join(VOLATILE_FILE).exists() {
+                make_durable(&File::open(&capture.directory)?)?;
             }
             let context = self.0.upgrade().ok_or(io::ErrorKind::NotFound)?;
             let (run, _handling) = (
@@ -146,7 +152,9 @@ impl Directories for Local {
                 .map_or(0, |shard| shard.bytes);
             let (preparation, volume) = (Preparation::new(context, &tenant, run, 0), volume_of(&directory));
             replace(&preparation, &directory, volume.zip(snapshot), unstored).map_err(Error::Read)?;
-            // The start does not wait for the measurement.
+            // The start waits for neither: a sync also flushes other tenants' files. The first save repeats a failed one.
+            let opened = File::open(&directory).map_err(Error::Read)?;
+            context.runtime.spawn_blocking(move || make_durable(&opened));
             context.runtime.spawn_blocking(move || {
                 scratch::volumes::set_stored(&directory, if unstored > 0 { 0 } else { scratch::usage(&directory) });
             });

@@ -114,7 +114,7 @@ def daemon_restart(it):
 
 
 def power_cut(it):
-    # A restored directory is durable from its first snapshot on. Before that, a cut returns to the last snapshot.
+    # A restored directory is certain to be durable from its first snapshot on. Before, a cut may undo the start.
     is_early, saved_ms = it.rng.random() < 0.2, it.view()["saved_ms"]
     if not is_early:
         it.snapshot()

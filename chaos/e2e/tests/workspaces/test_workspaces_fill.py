@@ -112,6 +112,19 @@ def test_files_that_the_last_start_read_early_arrive_first(testbed):
     assert not it.findings
 
 
+def test_a_power_cut_before_the_first_snapshot_keeps_synced_changes():
+    with site() as testbed:
+        it, _ = populate(testbed, "plain", 24)
+        it.stop()
+        it.dev.do("start", f"--zone={testbed.zone(node := testbed.cold_node())}")
+        it.dev.sh("echo new >note; sync -f .; sleep 1")
+        node.power_off()
+        testbed.bring_back(node)
+        wait(lambda: it.dev.view().get("restart"), "the restart")
+        it.dev.reaches("running")
+        assert it.dev.sh("cat note") == "new\n"
+
+
 def test_a_command_waits_for_a_container_that_waits_for_its_files(testbed):
     it, _ = populate(testbed, "image", 60)
     it.tenant.ok("exec", "dev", "--", "sh", "-c", "echo extra:x:1234:1234::/:/bin/sh >>/etc/passwd")
