@@ -142,6 +142,7 @@ def test_a_crash_just_after_a_restore_does_not_save_torn_files(dev):
     wait(lambda: dev.view()["rollback"], "the rollback")
     dev.reaches("running")
     assert dev.sh("cat note") == "first\n"
+    assert "were kept" not in dev.do("show")
 
 
 def test_a_full_quota_stops_growth_and_leaves_a_way_out(single_node_tenant):
