@@ -7,6 +7,7 @@
 mod borrow;
 mod drive;
 mod queue;
+mod reader;
 mod stored;
 
 use std::collections::BTreeSet;
@@ -26,6 +27,7 @@ use rustix::fs::OFlags;
 use tokio::sync::Notify;
 
 use self::queue::Queue;
+use self::reader::Reader;
 pub use self::stored::{Origin, Placeholder};
 use crate::context::Context;
 use crate::listing::Stamp;
@@ -65,6 +67,7 @@ pub struct Progress {
 /// What changes during a fill.
 struct Status {
     queue: Queue,
+    reader: Reader,
     stages: Vec<Stage>,
     /// Each file's stamp after its last write. While it is the same, the file has the snapshot's content.
     stamps: Vec<Option<Stamp>>,
@@ -246,15 +249,21 @@ impl Fill {
         if status.stages[position as usize] < stage {
             self.stages_file.write_all_at(&[stage as u8], position.into())?;
             status.stages[position as usize] = stage;
+            if status.reader.is_waiting_for(position) {
+                status.reader.opens(position, self.context.clock.boot_ms());
+            }
         }
         Ok(())
     }
 
     fn request(&self, position: u32, stage: Stage) {
-        let mut status = lock(&self.status);
+        let (mut status, now_ms) = (lock(&self.status), self.context.clock.boot_ms());
         if status.stages[position as usize] == Stage::Empty {
-            status.requested_ms = Some(self.context.clock.boot_ms());
+            status.requested_ms = Some(now_ms);
             status.queue.request(position);
+            status.reader.waits_for(position);
+        } else {
+            status.reader.opens(position, now_ms);
         }
         status.to_release.extend((stage > Stage::Written).then_some(position));
         self.wake.notify_one();

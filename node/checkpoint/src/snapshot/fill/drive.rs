@@ -4,6 +4,7 @@ use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
 use std::sync::{Arc, LazyLock, PoisonError};
+use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use holdfast_base::error::chain;
@@ -32,6 +33,7 @@ static BACKGROUND: LazyLock<[Pool; 2]> = LazyLock::new(|| {
     [Pool::new(unit, 2 * tenant_max, tenant_max), Pool::new(unit, 4, 1)]
 });
 const RETRY_MS: u64 = 1_000;
+const TURN_POLL: Duration = Duration::from_millis(2);
 /// Bounds what is fetched again after a power cut.
 const SYNC_EVERY_MS: u64 = 60_000;
 
@@ -235,6 +237,22 @@ impl Fill {
         Ok(kept)
     }
 
+    /// Waits until a file may be written.
+    fn await_turn(&self, position: u32) -> impl Sized {
+        loop {
+            let shared = self.writing.read().unwrap_or_else(PoisonError::into_inner);
+            let own = lock(&self.stripes[position as usize % STRIPES]);
+            if !lock(&self.status)
+                .reader
+                .may_look_at(position, self.context.clock.boot_ms())
+            {
+                return (shared, own);
+            }
+            drop((shared, own));
+            std::thread::sleep(TURN_POLL);
+        }
+    }
+
     fn write(&self, pieces: &[Piece], mut data: &[u8]) -> io::Result<()> {
         let mut written_files = Vec::new();
         for pieces in pieces.chunk_by(|a, b| a.0 == b.0) {
@@ -244,8 +262,7 @@ impl Fill {
                 let (offset, chunk) = content.extents[*extent as usize];
                 (offset, data.split_off(..chunk.bytes as usize).unwrap_or_default())
             }));
-            let _shared = self.writing.read().unwrap_or_else(PoisonError::into_inner);
-            let _own = lock(&self.stripes[position as usize % STRIPES]);
+            let _turn = self.await_turn(position);
             let Some(file) = self.open_file(position, OFlags::WRONLY)? else {
                 continue;
             };
@@ -258,8 +275,17 @@ impl Fill {
             let stamp = (content.bytes_in(&after) == content.bytes).then_some(after.stamp);
             written_files.push((position, pieces, stamp));
         }
+        let (mut status, _alone);
+        status = lock(&self.status);
         // A process that waits for one file looks at its neighbours next, whose times are wrong during their writes.
-        let mut status = lock(&self.status);
+        let ends_wait = |(position, pieces, _): &(u32, &[Piece], _)| {
+            status.reader.is_waiting_for(*position) && status.queue.is_completed_by(pieces)
+        };
+        if written_files.iter().any(ends_wait) {
+            drop(status);
+            _alone = self.writing.write().unwrap_or_else(PoisonError::into_inner);
+            status = lock(&self.status);
+        }
         for (position, pieces, stamp) in written_files {
             if status.queue.is_completed_by(pieces) {
                 status.stamps[position as usize] = stamp;

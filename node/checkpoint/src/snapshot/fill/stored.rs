@@ -210,6 +210,7 @@ impl Fill {
         let memory = memory.or_else(|| admit(tenant, placeholders.len() as u64, extents));
         let status = Status {
             queue,
+            reader: Default::default(),
             stamps: vec![None; stages.len()],
             stages,
             to_release: Default::default(),

@@ -15,6 +15,8 @@ use crate::supervisor::{clock, record};
 
 /// A request is repeated this often, because the daemon may have restarted.
 const REPEAT_MS: u64 = 500;
+/// The daemon hears this often of opens that need not wait, and keeps its writes away from their neighbours.
+const TELL_MS: u64 = 100;
 /// An open that has waited for long is looked at less often.
 const POLLS_PER_WAIT: u64 = 16;
 const POLL_MS_MAX: u64 = 50;
@@ -43,6 +45,7 @@ pub(super) struct Mounted {
     marked: Vec<Marked>,
     held: Vec<Held>,
     pipe: Option<File>,
+    told_ms: u64,
 }
 
 /// A table disappears once all of its data is there.
@@ -169,6 +172,10 @@ impl Mounted {
                 _ => {
                     if stage == Stage::Released {
                         unmark(group, &held.event);
+                    }
+                    if now_ms >= self.told_ms + TELL_MS {
+                        self.told_ms = now_ms;
+                        table::send(pipe, (inode, Stage::Written));
                     }
                     respond(group, &held.event, stage != Stage::Deleted);
                     return false;
