@@ -396,3 +396,17 @@ async fn a_step_that_is_deleted_during_a_capture_is_stored_as_scanned_or_fails_i
         assert_eq!(root, (is_stored || is_opened).then_some(undisturbed.root));
     }
 }
+
+#[test]
+fn only_a_released_pin_with_chunks_calls_for_a_collection() {
+    let rig = Rig::new();
+    let store = rig.sender().context.open_store(&tenant()).unwrap();
+    store.begin_collection().unwrap();
+    drop(store.pin());
+    assert!(!store.begin_collection().unwrap());
+    let pin = store.pin();
+    store.needs(&pin, store::chunk_of(b"data"));
+    assert!(!store.begin_collection().unwrap());
+    drop(pin);
+    assert!(store.begin_collection().unwrap());
+}
