@@ -200,12 +200,10 @@ fn recovered(volume: VolumeRef<'_>) -> Vec<u64> {
 
 fn restart(state: &State, volume: VolumeRef<'_>) -> Option<RestartView> {
     let last = volume.status.interruption.as_ref()?;
-    // A node that has rebooted finds out only during the restart that its files are gone.
-    let later = volume.status.rollback.filter(|lost| lost.at >= last.at);
     Some(RestartView::new(
         last.restarted?.0,
         state.describe_interruption(last),
-        last.files_from.or(later.map(|lost| lost.files_from)).map(|from| from.0),
+        last.files_from.map(|from| from.0),
     ))
 }
 

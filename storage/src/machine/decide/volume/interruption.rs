@@ -10,6 +10,7 @@ use holdfast_proto::id::{LeaseId, NodeId};
 use holdfast_proto::lease::EndReason;
 use holdfast_proto::placement::Exit;
 use holdfast_proto::rejection::Rejection;
+use holdfast_proto::time::Timestamp;
 use holdfast_proto::version::RELEASE_0_4;
 
 use super::Change;
@@ -104,14 +105,12 @@ fn stop(draft: &mut Draft, id: LeaseId, mut interruption: Interruption) {
 }
 
 /// Completes the record of an interruption, if the accepted attempt is the first after it.
-pub(super) fn restarted(draft: &mut Draft, id: LeaseId) {
+pub(super) fn restarted(draft: &mut Draft, id: LeaseId, files_from: Option<Timestamp>) {
     let Some(status) = draft.state().workspace_of(id).map(|volume| volume.status) else {
         return;
     };
     if let Some(mut interruption) = status.interruption.clone().filter(|last| last.restarted.is_none()) {
-        let rollback = status.rollback.filter(|rollback| rollback.at >= interruption.at);
-        interruption.files_from = rollback.map(|rollback| rollback.files_from);
-        interruption.restarted = Some(draft.at());
+        (interruption.files_from, interruption.restarted) = (files_from, Some(draft.at()));
         record(draft, id, interruption);
     }
 }

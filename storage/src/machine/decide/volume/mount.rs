@@ -203,6 +203,9 @@ pub(in crate::machine::decide) fn placed(draft: &mut Draft, lease: LeaseId, node
 
 /// Gives an accepted attempt the right to commit snapshots.
 pub(in crate::machine::decide) fn accepted(draft: &mut Draft, lease: LeaseId, node: NodeId, fence: Fence) {
+    // An accepted attempt advances `saved`, so none has run on the files of such a rollback.
+    let status = draft.state().workspace_of(lease).map(|volume| volume.status);
+    let rollback = status.and_then(|status| status.rollback.filter(|lost| lost.files_from == status.saved));
     change_writable_volumes(draft, lease, |draft, Change { status, .. }| {
         match status.dirty.replace(WorkingCopy { node, lease, fence }) {
             Some(earlier) => assert_eq!(earlier.node, node, "{lease} was placed without fencing a working copy"),
@@ -211,5 +214,5 @@ pub(in crate::machine::decide) fn accepted(draft: &mut Draft, lease: LeaseId, no
         status.superseded.retain(|copy| copy.node != node);
         status.clean_on = None;
     });
-    super::interruption::restarted(draft, lease);
+    super::interruption::restarted(draft, lease, rollback.map(|lost| lost.files_from));
 }
