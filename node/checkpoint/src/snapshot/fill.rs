@@ -22,6 +22,7 @@ use holdfast_base::share::{Party, Pool, Share, tenants_memory_mib};
 use holdfast_executor::supervisor::placeholders::table::{self, Handle, STAGES_FILE, Stage};
 use holdfast_proto::checkpoint::Shard;
 use holdfast_proto::id::{LeaseId, TenantId};
+use holdfast_proto::node::NodeStatus;
 use holdfast_storage::machine::State;
 use rustix::fs::OFlags;
 use tokio::sync::Notify;
@@ -194,7 +195,12 @@ impl Fill {
         let status = lock(&self.status);
         let is_awaited = status.requested_ms.is_some_and(|at_ms| now_ms < at_ms + REQUEST_MS);
         let (since_ms, error) = status.failure.as_ref().filter(|_| status.queue.bytes().0 > 0)?;
-        (now_ms >= from_ms.max(*since_ms) + STARVED_MS && (is_awaited || self.sources(&state).is_empty()))
+        // The first read from a holder that has come back takes a while.
+        let (sources, wall_ms) = (self.sources(&state), self.context.clock.wall_ms());
+        let holders = sources.iter().flat_map(|shard| &shard.holders);
+        let has_returned = (holders.filter_map(|id| state.nodes.get(id)))
+            .any(|node| node.status == NodeStatus::Ready && wall_ms < node.since.0 + STARVED_MS);
+        (now_ms >= from_ms.max(*since_ms) + STARVED_MS && !has_returned && (is_awaited || sources.is_empty()))
             .then(|| error.clone())
     }
 
