@@ -45,6 +45,16 @@ pub(super) struct Cuts {
     save_due_ms: u64,
 }
 
+impl Cuts {
+    fn rest_after(&mut self, taken: &Taken, began_ms: u64, now_ms: u64) {
+        let read_ms = if taken.open.is_empty() { 0 } else { now_ms - began_ms };
+        let torn_ms = if taken.torn.is_empty() { 0 } else { TORN_REST_MS };
+        let least_ms = (read_ms * REST_PER_READ).min(READ_REST_MS_MAX).max(torn_ms);
+        self.due_ms = now_ms + least_ms.max(taken.rest_ms);
+        self.save_due_ms = now_ms + least_ms.max(taken.rest_ms_min);
+    }
+}
+
 struct Directory<'a> {
     context: &'a Context,
     store: &'a Store,
@@ -209,17 +219,7 @@ impl Member {
         if listing.end == Some(End::Vanished) && !self.is_synced() {
             return Ok(Reply::Done);
         }
-        let now_ms = context.clock.boot_ms();
-        let read_ms = if taken.open.is_empty() { 0 } else { now_ms - began_ms };
-        let torn_ms = if taken.torn.is_empty() { 0 } else { TORN_REST_MS };
-        let after = |rest_ms: u64| {
-            now_ms
-                + (read_ms * REST_PER_READ)
-                    .min(READ_REST_MS_MAX)
-                    .max(rest_ms)
-                    .max(torn_ms)
-        };
-        (cuts.due_ms, cuts.save_due_ms) = (after(taken.rest_ms), after(taken.rest_ms_min));
+        cuts.rest_after(&taken, began_ms, context.clock.boot_ms());
         let result = match taken.torn.first() {
             Some(path) => Err(Error::Read(io::Error::other(format!(
                 "{path} keeps changing, and no pause could cover it"
