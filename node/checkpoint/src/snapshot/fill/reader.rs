@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 /// A process that has opened a placeholder is likely to look at one of this many files on each side, within this time.
 const NEAR_FILES: u32 = 1_024;
 const NEXT_MS: u64 = 1_000;
-/// Writes give way for one part in this many of the time, and for longer at first.
+/// A leaky bucket: writes are deferred for at most `1 / SHARE` of the time, after an initial burst.
 const SHARE: u64 = 4;
 const DEBT_MS_MAX: u64 = 80_000;
 
